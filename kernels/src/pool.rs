@@ -87,7 +87,7 @@ impl Pool {
         let total = stride
             .checked_mul(slots as usize)
             .filter(|total| *total <= isize::MAX as usize)
-            .ok_or_else(|| invalid("a pool of this size has no address space"))?;
+            .ok_or_else(|| invalid("the pool is too large for the address space"))?;
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let memory = memfd_create("dynamo-node-pool", flags)?;
         ftruncate(&memory, total as u64)?;

@@ -123,7 +123,7 @@ pub enum ConfigError {
     #[error("engine {} has blocks of several parts or a windowed cache, which is not supported", .0.0)]
     Parts(EngineId),
     /// NVMe blocks pass through DRAM.
-    #[error("an NVMe tier needs a DRAM tier: its blocks pass through it")]
+    #[error("an NVMe tier needs a DRAM tier, because its blocks pass through DRAM")]
     NvmeWithoutDram,
     /// No engine's blocks fit the DRAM slots, so that nothing could ever be kept on NVMe.
     #[error("no engine has blocks of {0} bytes, the size of a DRAM and NVMe slot")]

@@ -36,7 +36,9 @@ impl Shape {
             return Err(Refusal::TooLong { tokens, limit });
         }
         if tokens == 0 || prepare.prefix.len() != tokens as usize / GRANULE {
-            return Err(Refusal::Failed("the prompt and its names do not match".into()));
+            return Err(Refusal::Failed(
+                "the prompt is empty or does not match its prefix hashes".into(),
+            ));
         }
         let names = prepare.prefix.chunks_exact(state.granules());
         let most = tokens.saturating_add(prepare.max_tokens).min(state.spec.context);

@@ -74,8 +74,8 @@ pub(crate) async fn guard(
     }
     problem(
         StatusCode::FORBIDDEN,
-        "this is for loopback callers without a proxy between, or callers with the node's admin \
-         key (Authorization: Bearer …, the key is in DATA_DIR/admin-key)",
+        "this endpoint needs a direct loopback connection (no proxy) or the node's admin key \
+         (Authorization: Bearer …; the key is in DATA_DIR/admin-key)",
     )
 }
 

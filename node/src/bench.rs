@@ -20,7 +20,7 @@ fn tell(report: &impl Serialize, table: String, json: bool) -> Result<(), Fault>
     print(match json {
         false => table,
         true => serde_json::to_string_pretty(report)
-            .map_err(|error| Fault::new(error, "this is a defect; please report it"))?,
+            .map_err(|error| Fault::new(error, "this is a bug; please report it"))?,
     });
     Ok(())
 }
@@ -40,7 +40,7 @@ pub(crate) async fn frontend(args: &BenchFrontend) -> Result<(), Fault> {
     options.abandoned = args.abandoned.unwrap_or(options.abandoned);
     let report = bench_frontend(&options, |text| eprintln!("{text}"))
         .await
-        .map_err(|error| Fault::new(error, "see the message and the nodes' logs"))?;
+        .map_err(|error| Fault::new(error, "see the nodes' logs for details"))?;
     tell(&report, report.table(), args.json)
 }
 
@@ -48,7 +48,10 @@ pub(crate) async fn frontend(args: &BenchFrontend) -> Result<(), Fault> {
 pub(crate) async fn agents(args: &BenchAgents) -> Result<(), Fault> {
     for policy in &args.policy {
         policy.parse::<router::Policy>().map_err(|error| {
-            Fault::usage(error.to_string(), "name policies as in --policy round-robin,kv")
+            Fault::usage(
+                error.to_string(),
+                "list policies separated by commas, for example --policy round-robin,kv",
+            )
         })?;
     }
     let options = BenchOptions {
@@ -62,7 +65,7 @@ pub(crate) async fn agents(args: &BenchAgents) -> Result<(), Fault> {
     };
     let report = bench_agents(&options, |text| eprintln!("{text}"))
         .await
-        .map_err(|error| Fault::new(error, "see the message and the nodes' logs"))?;
+        .map_err(|error| Fault::new(error, "see the nodes' logs for details"))?;
     tell(&report, report.table(), args.json)
 }
 
@@ -86,8 +89,8 @@ pub(crate) async fn store(args: BenchStore) -> Result<(), Fault> {
     };
     if !args.dir.is_dir() {
         return Err(Fault::usage(
-            format!("{} is no folder", args.dir.display()),
-            "name a folder on a disk with room, as in --dir /var/tmp",
+            format!("{} is not a folder", args.dir.display()),
+            "choose a folder on a disk with free space, for example --dir /var/tmp",
         ));
     }
     let made = bench.dir.clone();
@@ -98,13 +101,13 @@ pub(crate) async fn store(args: BenchStore) -> Result<(), Fault> {
         outcome = run => outcome.map_err(|error| Fault::new(error, "please report it"))?,
         () = load::fleet::interrupted() => {
             let _ = std::fs::remove_dir_all(&made);
-            return Err(Fault::new("stopped by a signal", "what it had written is removed"));
+            return Err(Fault::new("stopped by a signal", "the benchmark's files were removed"));
         }
     };
     let report = outcome.map_err(|error| {
         Fault::new(
             format!("{}: {error}", args.dir.display()),
-            "name a folder on a disk with room, as in --dir /var/tmp",
+            "choose a folder on a disk with free space, for example --dir /var/tmp",
         )
     })?;
     tell(&report, report.table(), args.json)

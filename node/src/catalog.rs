@@ -102,7 +102,7 @@ impl Own {
         let ready = Ready::new(&card, model.processor().clone(), created);
         let mut own = Self { ready, context, card: BlobDigest([0; 32]), blobs: BTreeMap::new() };
         match card.encode() {
-            None => tracing::warn!("the chat template is too large to be told to other nodes"),
+            None => tracing::warn!("the chat template is too large to send to other nodes"),
             Some(bytes) => {
                 own.card = BlobDigest::of(&bytes);
                 own.blobs.insert(own.card, bytes.into());

@@ -27,21 +27,21 @@ async fn call(args: &ClientArgs, path: &str, body: Option<Value>) -> Result<Valu
     let answer = request.send().await.map_err(|_| {
         Fault::new(
             format!("no node answers at {}", args.node),
-            "start one with `dynamo-node start`, or name another with --node http://ADDR:PORT",
+            "start one with `dynamo-node start`, or select another with --node http://ADDR:PORT",
         )
     })?;
     let status = answer.status();
     let value: Value = answer.json().await.map_err(|_| {
         Fault::new(
-            format!("{url} answered {status} with something that is not a dynamo-node's answer"),
-            "check that --node names the HTTP listener of a node",
+            format!("{url} answered {status}, but the response is not from a dynamo-node"),
+            "check that --node points to the HTTP listener of a node",
         )
     })?;
     if status.is_success() {
         return Ok(value);
     }
     let message = value["error"]["message"].as_str().unwrap_or("refused").to_owned();
-    Err(Fault::new(message, "see the message; `dynamo-node status` shows the cluster"))
+    Err(Fault::new(message, "run `dynamo-node status` to check the state of the cluster"))
 }
 
 /// One node's line of the table.
@@ -81,7 +81,7 @@ pub(crate) async fn status(args: &StatusArgs) -> Result<(), Fault> {
     print(format_args!("cluster {}", status["cluster"].as_str().unwrap_or("?")));
     print(format_args!(
         "{:<10} {:<9} {:<28} {:>7} {:>8} {:>8} {:>8}  engines",
-        "node", "state", "http", "life", "engine", "dram", "nvme"
+        "node", "state", "http", "boot", "engine", "dram", "nvme"
     ));
     for node in status["nodes"].as_array().into_iter().flatten() {
         print(row(node, node["id"] == status["self"]));
@@ -142,7 +142,12 @@ pub(crate) async fn leave(args: &ClientArgs) -> Result<(), Fault> {
 
 /// `dynamo-node route explain`
 pub(crate) async fn explain(args: &ClientArgs, file: &Path, as_json: bool) -> Result<(), Fault> {
-    let read = |message: String| Fault::usage(message, "REQUEST.json is a chat or messages body");
+    let read = |message: String| {
+        Fault::usage(
+            message,
+            "REQUEST.json must contain a Chat Completions or Messages request body",
+        )
+    };
     let text = read_text(file)
         .map_err(|error| read(format!("cannot read {}: {error}", file.display())))?;
     let body: Value = serde_json::from_str(&text)
@@ -161,8 +166,8 @@ pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), Fault> {
     let plain = args.request.bytes().all(|byte| byte.is_ascii_hexdigit());
     if args.request.is_empty() || !plain {
         return Err(Fault::usage(
-            format!("{:?} is not the id of a request", args.request),
-            "give the hexadecimal digits of the header x-request-id of its answer",
+            format!("{:?} is not a request id", args.request),
+            "give the hexadecimal digits from the response's x-request-id header",
         ));
     }
     let client = ClientArgs { node: args.node, admin_key_file: args.api_key_file };
@@ -175,8 +180,8 @@ pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), Fault> {
     print(format_args!("{}", answer["verdict"].as_str().unwrap_or_default()));
     let parting = &answer["first_divergence"];
     if parting.is_object() {
-        print(format_args!("  after  {}", parting["before"]));
-        print(format_args!("  comes  {}", parting["after"]));
+        print(format_args!("  before the divergence: {}", parting["before"]));
+        print(format_args!("  after the divergence:  {}", parting["after"]));
     }
     Ok(())
 }

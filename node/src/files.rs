@@ -20,7 +20,7 @@ pub(crate) fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
     file.take(most + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > most {
-        let why = format!("it is longer than {} MiB", most >> 20);
+        let why = format!("it is larger than {} MiB", most >> 20);
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }
     Ok(bytes)
@@ -31,7 +31,7 @@ pub(crate) fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
 /// # Errors
 /// As [`read`]; or it is not UTF-8.
 pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not a text in UTF-8");
+    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text");
     String::from_utf8(read(path, TEXT_MAX)?).map_err(not_text)
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn write_secret(path: &Path, secret: &str, replace: bool) -> Result<(
     let fault = |error: std::io::Error| {
         Fault::new(
             format!("cannot write {}: {error}", path.display()),
-            "choose a file that does not exist in a folder that can be written",
+            "choose a new file name in a writable folder",
         )
     };
     if replace && path.exists() {

@@ -117,7 +117,7 @@ impl transfer::Host for NodeHost {
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(node) = self.node() else { return };
-            tracing::debug!(peer = %from.short(), request = ?request.prompt.id, "serves");
+            tracing::debug!(peer = %from.short(), request = ?request.prompt.id, "serving a forwarded request");
             let (sink, mut items) = mpsc::channel(STREAM_ITEMS);
             if !request.bounced
                 && let Some(load) = node.overloaded(&request.placed)
@@ -176,7 +176,7 @@ impl transfer::Host for NodeHost {
     fn read_blob(&self, from: NodeId, digest: BlobDigest) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
             let node = self.node()?;
-            tracing::debug!(peer = %from.short(), ?digest, "reads");
+            tracing::debug!(peer = %from.short(), ?digest, "a peer requested a blob");
             // It may be a file.
             tokio::task::spawn_blocking(move || node.catalog.blob(&digest)).await.ok()?
         })

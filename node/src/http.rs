@@ -80,7 +80,9 @@ impl Listeners {
 
     /// Address of the main listener.
     pub(crate) fn local(&self) -> Result<SocketAddr, Fault> {
-        self.main.local_addr().map_err(|e| Fault::new(e, "the HTTP listener was lost"))
+        self.main
+            .local_addr()
+            .map_err(|e| Fault::new(e, "cannot get the HTTP listener's address; try again"))
     }
 
     /// Serves until the node stops.
@@ -136,7 +138,9 @@ pub(crate) async fn echo() -> Result<(), Fault> {
     const ANSWER: [u8; 512] = [b'x'; 512];
     const BODY_MAX: usize = 32 << 20;
     let listener = bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
-    let address = listener.local_addr().map_err(|e| Fault::new(e, "the listener was lost"))?;
+    let address = listener
+        .local_addr()
+        .map_err(|e| Fault::new(e, "cannot get the listener's address; try again"))?;
     let take = async |body: axum::body::Body| match axum::body::to_bytes(body, BODY_MAX).await {
         Ok(_) => ANSWER.into_response(),
         Err(_) => StatusCode::PAYLOAD_TOO_LARGE.into_response(),
@@ -174,8 +178,8 @@ async fn only_local(
 }
 
 fn refused(request: &Request) -> Response {
-    let message = "this listener is for programs on this machine: the Host or Origin header names \
-                   another one (--insecure-http serves others)";
+    let message = "this listener serves only programs on this machine, but the Host or Origin header \
+         names another host (use --insecure-http to serve other hosts)";
     error(request, StatusCode::FORBIDDEN, "permission_error", message)
 }
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-const HELP: &str = "each [[tenant]] has name, keys (a list of texts of 16 or more characters), and if \
-                    you like priority and prompt_tokens_per_minute (whole numbers)";
+const HELP: &str = "each [[tenant]] has name, keys (a list of strings of 16 or more characters), and \
+     optionally priority and prompt_tokens_per_minute (integers)";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -41,7 +41,7 @@ fn read(path: &Path) -> Result<(blake3::Hash, Vec<TenantSpec>), Fault> {
     let unreadable = |error: std::io::Error| {
         Fault::new(
             format!("cannot read the API keys in {at}: {error}"),
-            "name a file with http.keys",
+            "set http.keys to a readable file",
         )
     };
     check_owner_only(path, "the API keys")?;
@@ -53,7 +53,7 @@ fn read(path: &Path) -> Result<(blake3::Hash, Vec<TenantSpec>), Fault> {
         let named = ["unknown field", "missing field"];
         let why = match error.message() {
             text if named.iter().any(|named| text.starts_with(named)) => text,
-            _ => "this is not of the form that is expected",
+            _ => "invalid syntax or value",
         };
         Fault::new(format!("{at}, line {line}: {why}"), HELP)
     })?;
@@ -93,7 +93,7 @@ impl KeyFile {
     /// Keeps the keys up to date. When the file has become wrong this is told, and the keys that
     /// were good stay so.
     pub(crate) async fn watch(mut self, stop: CancellationToken) {
-        let meaning = "the API keys were not read again; the former stay good";
+        let meaning = "the API keys could not be reloaded; the previous keys remain valid";
         reread::watch(stop, meaning, || self.look()).await;
     }
 
@@ -102,7 +102,7 @@ impl KeyFile {
         if hash != self.seen {
             self.keys.replace(&tenants).map_err(|error| wrong(&self.path, &error))?;
             self.seen = hash;
-            tracing::info!(tenants = tenants.len(), "API keys read again");
+            tracing::info!(tenants = tenants.len(), "API keys reloaded");
         }
         Ok(())
     }

@@ -77,26 +77,26 @@ fn requests(registry: &mut Registry, tally: &Tally) {
     counter(
         registry,
         "requests_served",
-        "Requests that entered here and got a stream",
+        "Requests received by this node that started a response stream",
         load(&tally.served),
     );
     counter(
         registry,
         "requests_refused",
-        "Requests that entered here and got none",
+        "Requests received by this node that were refused before a stream started",
         load(&tally.refused),
     );
     counter(
         registry,
         "requests_replaced",
-        "Tries that were placed again elsewhere",
+        "Attempts that were retried elsewhere",
         load(&tally.replaced),
     );
     counter(registry, "requests_broken", "Streams that ended in failure", load(&tally.broken));
     counter(
         registry,
         "output_tokens",
-        "Tokens generated for requests that entered here",
+        "Tokens generated for requests received by this node",
         load(&tally.output),
     );
     let names = ["gpu", "dram", "nvme", "peer", "computed"];
@@ -125,22 +125,37 @@ fn store(registry: &mut Registry, stats: &kvstore::Stats) {
     };
     let blocks = stats.tiers.iter().map(|tier| (name(tier.tier), u64::from(tier.blocks)));
     labelled(registry, "blocks", "Blocks held by tier", "tier", blocks);
-    gauge(registry, "leases", "Leases on slots", stats.leases as u64);
-    let help = "Requests that wait for the prefill of another one";
+    gauge(registry, "leases", "Active leases on KV block slots", stats.leases as u64);
+    let help = "Requests waiting for another request's prefill";
     gauge(registry, "prefill_waiting", help, stats.prefill_waiting as u64);
-    let help = "Requests that waited for the prefill of another one since start";
+    let help = "Requests that waited for another request's prefill since start";
     counter(registry, "prefill_waits", help, stats.counters.prefill_waits);
-    gauge(registry, "store_operations", "Operations under way", stats.operations as u64);
-    gauge(registry, "peer_reads", "Peers' reads under way", stats.reads as u64);
+    gauge(registry, "store_operations", "Block operations in progress", stats.operations as u64);
+    gauge(registry, "peer_reads", "Block reads by peers in progress", stats.reads as u64);
 }
 
 fn records(registry: &mut Registry, held: &state::Stats, c: &state::Counters) {
-    gauge(registry, "records", "Replicated records held here", held.records);
-    gauge(registry, "records_deleted", "Deletions remembered here", held.deletions);
-    gauge(registry, "records_bytes", "Bytes of their values", held.bytes);
-    gauge(registry, "record_calls", "Reads and writes of records under way from here", held.ops);
+    gauge(registry, "records", "Replicated records stored on this node", held.records);
+    gauge(
+        registry,
+        "records_deleted",
+        "Tombstones of deleted records stored on this node",
+        held.deletions,
+    );
+    gauge(
+        registry,
+        "records_bytes",
+        "Bytes of replicated record values stored on this node",
+        held.bytes,
+    );
+    gauge(
+        registry,
+        "record_calls",
+        "Record reads and writes in progress that this node coordinates",
+        held.ops,
+    );
     let writes = [("safe", c.safe), ("degraded", c.degraded), ("failed", c.not_kept)];
-    let help = "Writes of records that came in here since start, by how they were kept";
+    let help = "Record writes received by this node since start, by outcome";
     labelled(registry, "record_writes", help, "result", writes);
     let events = [
         ("reads", c.gets),
@@ -159,7 +174,7 @@ fn records(registry: &mut Registry, held: &state::Stats, c: &state::Counters) {
         ("disk_failed", c.disk_failed),
         ("improper", c.improper + c.strangers),
     ];
-    let help = "What happened to replicated records here since start";
+    let help = "Replicated record events on this node since start";
     labelled(registry, "record_events", help, "event", events);
 }
 
@@ -174,7 +189,7 @@ fn disk(registry: &mut Registry, stats: &kvstore::Counters) {
         ("refused_unread", c.nvme_refused_unread),
         ("skipped", c.nvme_skipped),
     ];
-    let help = "Blocks for NVMe since start by what became of them";
+    let help = "NVMe block writes since start, by outcome";
     labelled(registry, "nvme_writes", help, "result", writes);
     let reads = [
         ("verified", c.nvme_verified),
@@ -182,22 +197,32 @@ fn disk(registry: &mut Registry, stats: &kvstore::Counters) {
         ("failed", c.nvme_failed),
         ("late", c.nvme_late),
     ];
-    let help = "Blocks read from NVMe since start by what became of them";
+    let help = "NVMe block reads since start, by outcome";
     labelled(registry, "nvme_reads", help, "result", reads);
-    counter(registry, "nvme_found", "Blocks of an earlier life found on NVMe", c.nvme_found);
-    let staged = "Blocks brought up from NVMe for peers";
+    counter(registry, "nvme_found", "Blocks recovered from NVMe after a restart", c.nvme_found);
+    let staged = "Blocks loaded from NVMe for peers";
     counter(registry, "nvme_staged", staged, c.read_staged);
 }
 
 fn disk_state(registry: &mut Registry, status: &NvmeStatus) {
     let quarantined = u64::from(matches!(status.state, NvmeState::Quarantined(_)));
-    gauge(registry, "nvme_quarantined", "1 while the NVMe disk fails", quarantined);
+    gauge(
+        registry,
+        "nvme_quarantined",
+        "1 while the NVMe disk is quarantined after a failure",
+        quarantined,
+    );
     counter(registry, "nvme_quarantines", "Times the NVMe disk failed", status.quarantines);
     gauge(registry, "nvme_bytes", "Bytes of the NVMe tier's data files", status.data_bytes);
-    gauge(registry, "nvme_limit_bytes", "Most bytes of these", status.limit);
+    gauge(
+        registry,
+        "nvme_limit_bytes",
+        "Size limit of the NVMe tier's data files in bytes",
+        status.limit,
+    );
     gauge(registry, "nvme_index_bytes", "Bytes of the NVMe tier's index", status.index_bytes);
     let written = status.counters.data_bytes;
-    counter(registry, "nvme_written_bytes", "Bytes given to the NVMe disk for blocks", written);
+    counter(registry, "nvme_written_bytes", "Bytes of blocks written to NVMe", written);
     counter(
         registry,
         "nvme_read_bytes",
@@ -210,11 +235,11 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
     let over = |via: Via| paths.iter().filter(|path| path.via == Some(via)).count() as u64;
     let count = |of: fn(&PathStats) -> u64| paths.iter().map(of).sum::<u64>();
     let values = [Via::Quic, Via::TlsTcp].map(|via| (via.name(), over(via)));
-    labelled(registry, "paths", "Peers by the path they were reached over last", "via", values);
+    labelled(registry, "paths", "Peers by the transport last used to reach them", "via", values);
     let held = paths.iter().filter(|path| path.quarantined_ms.is_some()).count() as u64;
-    gauge(registry, "paths_quarantined", "Peers left alone because they failed", held);
+    gauge(registry, "paths_quarantined", "Peers quarantined after failures", held);
     let blocked = count(|path| path.udp_blocked);
-    counter(registry, "udp_blocked", "Times TLS-TCP was taken because QUIC was silent", blocked);
+    counter(registry, "udp_blocked", "Fallbacks to TLS-TCP because QUIC got no response", blocked);
     let failures = count(|path| path.failures);
     counter(
         registry,
@@ -223,7 +248,12 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
         failures,
     );
     let corrupt = count(|path| path.corrupt);
-    counter(registry, "corrupt_blocks", "Blocks of peers that were wrong, and not used", corrupt);
+    counter(
+        registry,
+        "corrupt_blocks",
+        "Blocks from peers that failed verification and were discarded",
+        corrupt,
+    );
     let fetched = count(|path| path.fetched_bytes);
     counter(registry, "fetched_bytes", "Bytes of blocks fetched from peers and verified", fetched);
 }
@@ -238,13 +268,18 @@ pub(crate) async fn render(node: &Arc<Node>) -> String {
     gauge(
         &mut registry,
         "queue_requests",
-        "Requests waiting for an engine here",
+        "Requests waiting for an engine on this node",
         queue.requests.into(),
     );
-    gauge(&mut registry, "queue_tokens", "Their uncached prompt tokens", queue.tokens.into());
+    gauge(
+        &mut registry,
+        "queue_tokens",
+        "Uncached prompt tokens of waiting requests",
+        queue.tokens.into(),
+    );
     let index = node.placement.index.stats();
     gauge(&mut registry, "index_entries", "Entries of the block index", index.entries);
-    gauge(&mut registry, "index_bytes", "Memory of the block index", index.bytes);
+    gauge(&mut registry, "index_bytes", "Memory used by the block index in bytes", index.bytes);
     if let Some(stats) = crate::status::store_stats(node).await {
         store(&mut registry, &stats);
         disk(&mut registry, &stats.counters);

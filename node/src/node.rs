@@ -367,7 +367,7 @@ impl Node {
             return Err(JoinRefusal::UsedUp);
         }
         crate::startup::put(&self.records, "token-use", &key, &(used + 1)).map_err(|error| {
-            tracing::error!(%error, "a token's use could not be counted");
+            tracing::error!(%error, "the use of a join token could not be recorded");
             JoinRefusal::Busy
         })
     }
@@ -376,7 +376,7 @@ impl Node {
     pub(crate) fn remember(&self, known: &KnownMember) {
         let saved = crate::startup::put(&self.records, "member", &known.cert.node.0, known);
         if let Err(error) = saved {
-            tracing::warn!(%error, "a member could not be remembered");
+            tracing::warn!(%error, "a member could not be saved to disk");
         }
     }
 

@@ -101,7 +101,7 @@ impl Queue {
         };
         let (actor, _) = Actor::spawn(None, Shell::<admission::Queue, Answers>::new(), parts)
             .await
-            .map_err(|error| Fault::new(error, "this is a defect; please report it"))?;
+            .map_err(|error| Fault::new(error, "this is a bug; please report it"))?;
         Ok(Self { actor, waiting, depth: Arc::default() })
     }
 

@@ -32,15 +32,16 @@ pub(crate) fn check_owner_only(path: &Path, what: &str) -> Result<(), Fault> {
     match found {
         // A pipe would be waited for.
         Ok((false, _)) => {
-            Err(Fault::new(format!("{at} is no regular file"), format!("keep {what} in a file")))
+            Err(Fault::new(format!("{at} is not a regular file"), format!("keep {what} in a file")))
         }
         Ok((true, mode)) if mode & 0o077 == 0 => Ok(()),
-        Ok(_) => {
-            Err(Fault::new(format!("others may read {what} in {at}"), format!("chmod 600 {at}")))
-        }
+        Ok(_) => Err(Fault::new(
+            format!("other users can read {what} in {at}"),
+            format!("chmod 600 {at}"),
+        )),
         Err(error) => Err(Fault::new(
             format!("cannot read {what} in {at}: {error}"),
-            "name a file that is there",
+            "check that the file exists and is readable",
         )),
     }
 }
@@ -61,8 +62,8 @@ mod tests {
         check_owner_only(&file, "keys").unwrap();
         std::fs::set_permissions(&file, mode(0o640)).unwrap();
         let told = |path| check_owner_only(path, "keys").unwrap_err().to_string();
-        assert!(told(&file).contains("others may read keys"));
+        assert!(told(&file).contains("other users can read keys"));
         mknodat(CWD, &pipe, FileType::Fifo, 0o600.into(), 0).unwrap();
-        assert!(told(&pipe).contains("no regular file"));
+        assert!(told(&pipe).contains("not a regular file"));
     }
 }

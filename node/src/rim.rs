@@ -164,7 +164,7 @@ fn behaviour() -> Result<Behaviour, Fault> {
 }
 
 fn internal(error: impl std::fmt::Display) -> Fault {
-    Fault::new(error, "this is a defect; please report it with the log")
+    Fault::new(error, "this is a bug; please report it with the log")
 }
 
 fn build(seed: &Keypair, swarm_key: [u8; 32]) -> Result<Swarm<Behaviour>, Fault> {
@@ -203,7 +203,8 @@ pub(crate) fn start(
         let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
         Fault::new(
             format!("cannot listen on {listen} (TCP): {cause}"),
-            "is another dynamo-node running there? a node takes its port and the next one; choose another with --listen",
+            "is another dynamo-node running there? a node uses its port and the next one; \
+             choose another with --listen",
         )
     })?;
     let rim = Rim {
@@ -249,7 +250,7 @@ impl Rim {
                 if let Err(error) =
                     self.swarm.behaviour_mut().topic.publish(self.topic.hash(), bytes)
                 {
-                    tracing::trace!(%error, "not published");
+                    tracing::trace!(%error, "a gossip message could not be published");
                 }
             }
             Command::Allow(node) => {
@@ -288,12 +289,12 @@ impl Rim {
         }
         let bytes = protocol::wire::encode(&frame).map_or(usize::MAX, |bytes| bytes.len());
         if bytes > protocol::wire::FRAME_MAX - 64 {
-            tracing::error!(peer = %to.short(), bytes, "frame over the limit, not sent");
+            tracing::error!(peer = %to.short(), bytes, "a frame exceeds the size limit and was not sent");
             return;
         }
         let waiting = peer.queued_bytes.saturating_add(bytes);
         if peer.queue.len() >= PEER_QUEUE_MAX || waiting > PEER_QUEUE_BYTES {
-            tracing::debug!(peer = %to.short(), "queue full, frame dropped; gossip repairs it");
+            tracing::debug!(peer = %to.short(), "the send queue is full and a frame was dropped; gossip will recover");
             return;
         }
         peer.queued_bytes = waiting;
@@ -331,7 +332,7 @@ impl Rim {
         self.next_hint = now + HINT_EVERY;
         for address in &self.hints {
             if let Err(error) = self.swarm.dial(multiaddr(*address)) {
-                tracing::debug!(%address, %error, "not dialled");
+                tracing::debug!(%address, %error, "could not dial a peer");
             }
         }
     }
@@ -353,7 +354,7 @@ impl Rim {
             let Some(id) = peer_id(&node) else { continue };
             let options = DialOpts::peer_id(id).addresses(addresses).build();
             if let Err(error) = self.swarm.dial(options) {
-                tracing::trace!(peer = %node.short(), %error, "not dialled");
+                tracing::trace!(peer = %node.short(), %error, "could not dial a peer");
             }
         }
     }
@@ -394,11 +395,11 @@ impl Rim {
                 .collect(),
             SwarmEvent::Behaviour(BehaviourEvent::Direct(event)) => self.exchange(event),
             SwarmEvent::NewListenAddr { address, .. } => {
-                tracing::debug!(%address, "cluster listener (TCP)");
+                tracing::debug!(%address, "listening for cluster connections (TCP)");
                 Vec::new()
             }
             SwarmEvent::ListenerError { error, .. } => {
-                tracing::warn!(%error, "cluster listener (TCP)");
+                tracing::warn!(%error, "the cluster listener (TCP) reported an error");
                 Vec::new()
             }
             _ => Vec::new(),
@@ -418,7 +419,7 @@ impl Rim {
                 Vec::new()
             }
             Event::OutboundFailure { peer, request_id, error, .. } => {
-                tracing::debug!(%peer, %error, "frames not delivered; gossip repairs it");
+                tracing::debug!(%peer, %error, "frames were not delivered; gossip will recover");
                 self.landed(&peer, request_id);
                 Vec::new()
             }

@@ -103,7 +103,7 @@ impl Run {
         let lease = grant.lease;
         let engine = self.node.board.engine(engine).ok_or(Refusal::Gone)?;
         if prompt.constraint.is_some() && !engine.constrains() {
-            tracing::debug!(request = %prompt.id, "the script is taken for what was demanded");
+            tracing::debug!(request = %prompt.id, "this engine has no constrained decoding; its scripted output is used as is");
         }
         engine.submit(Job {
             request: prompt.id,
@@ -186,7 +186,7 @@ impl Run {
                 Err(Untaken::Stuck) => {
                     // Its entry node counts it.
                     let request = prompt.id;
-                    tracing::info!(%request, "nobody takes this answer; the request is ended");
+                    tracing::info!(%request, "the response is not being read; cancelling the request");
                     break;
                 }
             }
@@ -216,7 +216,7 @@ impl Run {
         prompt.limits.max_tokens = prompt.limits.max_tokens.saturating_sub(resumed).max(1);
         prompt.prefix = Arc::new(key.chain(&prompt.prefix, &tokens));
         prompt.tokens = Arc::new(tokens);
-        tracing::debug!(request = ?prompt.id, tokens = prompt.tokens.len(), "waits for room again");
+        tracing::debug!(request = ?prompt.id, tokens = prompt.tokens.len(), "the preempted request is waiting for KV cache space");
         self.submit(&prompt, resumed).await
     }
 }

@@ -85,7 +85,7 @@ async fn find_place(node: &Arc<Node>, mut prompt: Prompt, want: Want) -> Result<
             Setback::Bounced => bounced = Some(target),
             Setback::Lost => {
                 let (request, peer) = (prompt.id, target.short());
-                tracing::info!(%request, %peer, "a node went away before its first token");
+                tracing::info!(%request, %peer, "a node was lost before its first token");
                 node.lost(target);
                 avoid.push(target);
                 last = Some(Refusal::Gone);
@@ -141,7 +141,7 @@ async fn run_there(
 ) -> Result<Items, Setback> {
     let addresses = node.roster.addresses(&target);
     let mut answers = node.transfer.serve(target, &addresses, request).await.map_err(|error| {
-        tracing::info!(peer = %target.short(), %error, "could not hand a request over");
+        tracing::info!(peer = %target.short(), %error, "could not forward a request");
         Setback::Lost
     })?;
     match answers.recv().await {
@@ -150,7 +150,7 @@ async fn run_there(
         }
         Some(ServeAnswer::Item(first)) => Ok(Items { first, rest: Rest::There(answers) }),
         Some(ServeAnswer::Bounced(load)) => {
-            tracing::debug!(peer = %target.short(), ?load, "bounced");
+            tracing::debug!(peer = %target.short(), ?load, "a busy peer declined the request");
             Err(Setback::Bounced)
         }
         // The transport answers that by itself.
@@ -233,7 +233,7 @@ fn relay(
                     if !counted {
                         Tally::count(&node.tally.broken);
                     }
-                    tracing::info!(%request, "a client takes nothing of its answer; it is ended");
+                    tracing::info!(%request, "a client is not reading its response; cancelling the request");
                     return;
                 }
             }
@@ -244,10 +244,10 @@ fn relay(
             };
         }
         let refusal = if target == node.id {
-            Refusal::Failed("the answer broke off before its end".into())
+            Refusal::Failed("the response was interrupted before it was complete".into())
         } else {
             let peer = target.short();
-            tracing::info!(%request, %peer, "a node went away in the middle of an answer");
+            tracing::info!(%request, %peer, "a node was lost in the middle of a response");
             node.lost(target);
             Refusal::Gone
         };

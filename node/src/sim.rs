@@ -21,7 +21,10 @@ pub(crate) fn simulate(args: &SimArgs) -> Result<(), Fault> {
     let options = Options { trace: trace.as_ref(), ..Options::default() };
     let mut bad = 0u64;
     let end = args.seed.checked_add(args.seeds).ok_or_else(|| {
-        Fault::usage("there are not so many seeds behind --seed", "begin with a smaller one")
+        Fault::usage(
+            "--seed plus --seeds exceeds the largest possible seed",
+            "use a smaller --seed or fewer --seeds",
+        )
     })?;
     for seed in args.seed..end {
         let scenario = scenario(args, given.as_ref(), seed)?;
@@ -40,8 +43,8 @@ pub(crate) fn simulate(args: &SimArgs) -> Result<(), Fault> {
     match bad {
         0 => Ok(()),
         _ => Err(Fault::new(
-            format!("{bad} of {} seeds violate what must hold", args.seeds),
-            "save the scenario above to a file and run the command above it",
+            format!("{bad} of {} seeds violate an invariant", args.seeds),
+            "to reproduce, save the scenario above to a file and run the command shown with it",
         )),
     }
 }
@@ -63,7 +66,7 @@ fn scenario(args: &SimArgs, given: Option<&Scenario>, seed: u64) -> Result<Scena
 }
 
 fn unfit(error: sim::ScenarioError) -> Fault {
-    Fault::usage(error.to_string(), "node/sim/src/scenario.rs lists every key with its unit")
+    Fault::usage(error.to_string(), "correct the scenario file or the option that overrides it")
 }
 
 fn read(path: &Path, most: u64) -> Result<Vec<u8>, Fault> {
@@ -82,19 +85,26 @@ fn read_trace(path: &Path) -> Result<Trace, Fault> {
         let mut plain = Vec::new();
         let unpacked = flate2::read::MultiGzDecoder::new(bytes.as_slice());
         unpacked.take(TRACE_MAX).read_to_end(&mut plain).map_err(|error| {
-            Fault::usage(format!("{}: {error}", path.display()), "the file is damaged: unpack it")
+            Fault::usage(
+                format!("{}: {error}", path.display()),
+                "the gzip file is damaged; replace it or use an uncompressed trace",
+            )
         })?;
         bytes = plain;
     }
     let wrong = |error: sim::TraceError| {
-        Fault::usage(error.to_string(), "JSON lines of requests or sessions: node/sim/src/trace.rs")
+        Fault::usage(
+            error.to_string(),
+            "a trace is JSON lines of requests (timestamp, input_length, output_length, \
+             hash_ids) or of sessions (session, block_size, reqs)",
+        )
     };
     Trace::parse(&String::from_utf8_lossy(&bytes)).map_err(wrong)
 }
 
 fn show(args: &SimArgs, report: &Report) -> Result<(), Fault> {
     if args.json {
-        let defect = |error| Fault::new(error, "this is a defect; please report it");
+        let defect = |error| Fault::new(error, "this is a bug; please report it");
         // One object for one seed; for several, one line each.
         let text = match args.seeds {
             1 => serde_json::to_string_pretty(report),
@@ -133,7 +143,7 @@ fn explain(scenario: &Scenario, report: &Report, options: &Options<'_>, trace: O
         violation.node,
         violation.text
     );
-    eprintln!("looks for a smaller scenario …");
+    eprintln!("searching for a smaller failing scenario …");
     let small = shrink(scenario, seed, violation.checker, options);
     let kept = Options { keep_events: true, ..*options };
     if let Ok(again) = run(&small.scenario, seed, &kept) {
@@ -141,6 +151,6 @@ fn explain(scenario: &Scenario, report: &Report, options: &Options<'_>, trace: O
         again.violations.iter().for_each(|v| eprintln!("  {}: {}", v.checker, v.text));
     }
     let trace = trace.map(|path| format!(" --trace {}", path.display())).unwrap_or_default();
-    eprintln!("dynamo-node sim --seed {seed}{trace} --scenario FILE   # FILE holds:");
+    eprintln!("dynamo-node sim --seed {seed}{trace} --scenario FILE   # FILE contains:");
     eprintln!("{}", small.scenario.to_toml());
 }

@@ -210,7 +210,7 @@ impl Switchboard {
 
     fn to_rim(&self, command: rim::Command) {
         if let Err(error) = self.rim.try_send(command) {
-            tracing::debug!(%error, "order to the rim dropped; gossip repairs it");
+            tracing::debug!(%error, "a command to the network task was dropped; gossip will recover");
         }
     }
 

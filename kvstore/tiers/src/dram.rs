@@ -8,7 +8,7 @@ use std::sync::Arc;
 #[derive(Debug, thiserror::Error)]
 pub enum DramError {
     /// Not one block fits.
-    #[error("the DRAM limit of {limit} bytes holds no block of {block} bytes; raise it")]
+    #[error("the DRAM limit of {limit} bytes is smaller than one block of {block} bytes; raise it")]
     TooSmall {
         /// The limit.
         limit: u64,

@@ -31,7 +31,7 @@ pub enum IdentityError {
     #[error("{} is not a node key of this release", .0.display())]
     Malformed(PathBuf),
     /// Others can read the key.
-    #[error("{} can be read by others (mode {mode:o}): chmod 600 it", path.display())]
+    #[error("{} can be read by other users (mode {mode:o}); run chmod 600 on it", path.display())]
     Exposed {
         /// The file.
         path: PathBuf,

@@ -26,7 +26,7 @@ pub enum RecordsError {
     #[error("the data folder {} is in use by another dynamo-node", .0.display())]
     InUse(PathBuf),
     /// RocksDB cannot open the folder or work on it.
-    #[error("the records in {}: {detail}", folder.display())]
+    #[error("cannot access the records in {}: {detail}", folder.display())]
     Storage {
         /// The folder.
         folder: PathBuf,

@@ -179,9 +179,9 @@ pub enum Refused {
     #[error("the peer claims an identity that is not its own (field `node`)")]
     NotItself,
     /// Its certificate is not the issuer's, or has run out.
-    #[error("the peer has no valid membership certificate (field `cert`): let it join again")]
+    #[error("the peer has no valid membership certificate (field `cert`); it must join again")]
     NotMember,
     /// No room.
-    #[error("this node knows as many members as it may")]
+    #[error("this node has reached its limit of cluster members")]
     Full,
 }

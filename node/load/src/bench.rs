@@ -85,7 +85,7 @@ async fn arms(
     let total = options.sessions.len() * options.policies.len();
     for sessions in &options.sessions {
         for policy in &options.policies {
-            let name = format!("arm {} of {total}: {policy}, {sessions} sessions", arms.len() + 1);
+            let name = format!("run {} of {total}: {policy}, {sessions} sessions", arms.len() + 1);
             let mut say = |text: &str| {
                 progress(&format!("[{:>4}s] {name}: {text}", started.elapsed().as_secs()));
             };

@@ -113,7 +113,7 @@ impl Call {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Nothing listens there, or the connection broke before the head of the answer.
-    #[error("no connection: {0}")]
+    #[error("cannot connect: {0}")]
     Connect(String),
     /// The node refused, in the dialect's form.
     #[error("status {status}, {kind}: {message}")]
@@ -129,13 +129,13 @@ pub enum CallError {
     #[error("the stream ended with an error: {0}")]
     Failed(String),
     /// The connection broke in the middle of the stream, or its terminal event is missing.
-    #[error("the stream broke off: {0}")]
+    #[error("the stream was interrupted: {0}")]
     BrokenOff(String),
     /// An event that the dialect does not have.
     #[error("unreadable event: {0}")]
     Malformed(String),
     /// No end within the time allowed for a call.
-    #[error("no end after {} s", .0.as_secs())]
+    #[error("the response timed out after {} s", .0.as_secs())]
     TimedOut(Duration),
 }
 

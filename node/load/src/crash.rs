@@ -297,7 +297,7 @@ impl<'a> Harness<'a> {
             self.report.violation(text);
         }
         if let Some(error) = tally.first.get() {
-            self.report.violation(format!("a call failed on a living node: {error}"));
+            self.report.violation(format!("a call failed on a running node: {error}"));
         }
         Ok(before)
     }

@@ -132,7 +132,9 @@ async fn phases(options: &DemoOptions, screen: &mut Screen<'_>) -> Result<Demo, 
     let mut lead = AgentRun::new(lead);
     let mut subs: Vec<AgentRun> = subs.into_iter().map(AgentRun::new).collect();
 
-    screen.phase("a lead and two sub-agents talk, each call through another entry node")?;
+    screen.phase(
+        "a lead agent and two sub-agents send requests, each through a different entry node",
+    )?;
     talk.head(screen)?;
     for turn in 0..TURNS_BEFORE {
         let mut reports = Vec::new();
@@ -194,7 +196,7 @@ fn memory(demo: &mut Demo, talk: &mut Talk<'_>, screen: &mut Screen<'_>) -> Resu
         match peak {
             Some(bytes) if bytes <= RSS_MAX => {}
             Some(_) => talk.fail(format!("n{} used {} MB", node.index(), megabytes(peak))),
-            None => talk.fail(format!("n{} has ended by itself", node.index())),
+            None => talk.fail(format!("n{} exited unexpectedly", node.index())),
         }
     }
     Ok(())
@@ -233,7 +235,7 @@ async fn kill(
     }
     for node in demo.fleet.nodes().iter().filter(|node| node.running()) {
         if node.rss_bytes().is_none() {
-            talk.fail(format!("n{} has ended by itself:\n{}", node.index(), node.log_tail()));
+            talk.fail(format!("n{} exited unexpectedly:\n{}", node.index(), node.log_tail()));
         }
     }
     Ok(())
@@ -252,7 +254,7 @@ fn next_steps(
             node.http().to_owned()
         }
         None => {
-            screen.phase("to try it yourself, start a node and ask it")?;
+            screen.phase("to try it yourself, start a node and send it a request")?;
             let model = options.model.as_ref().map_or(String::new(), |m| format!(" --model {m}"));
             screen.line(&format!("{} start{model}", options.binary.display()))?;
             "http://127.0.0.1:8000".to_owned()

@@ -51,7 +51,7 @@ pub enum LoadError {
         reason: String,
     },
     /// The run did not come to its end in the time allowed.
-    #[error("not done after {0} s")]
+    #[error("timed out after {0} s")]
     TooLong(u64),
     /// The run was asked to stop by a signal.
     #[error("stopped by a signal")]

@@ -253,7 +253,7 @@ impl Root {
     fn take(path: Option<&Path>, keep: bool) -> Result<Self, LoadError> {
         let Some(path) = path else {
             let folder = tempfile::Builder::new().prefix("dynamo-fleet-").tempdir();
-            let folder = folder.map_err(LoadError::io("make a temporary folder"))?;
+            let folder = folder.map_err(LoadError::io("create a temporary folder"))?;
             return Ok(Self { path: folder.keep(), keep });
         };
         let what = format!("use the folder {}", path.display());

@@ -116,7 +116,7 @@ async fn measure(
     options: &FrontendOptions,
     say: &mut impl FnMut(&str),
 ) -> Result<FrontendReport, LoadError> {
-    say("starting three nodes and the echo");
+    say("starting three nodes and the echo server");
     let bench = Bench::start(options).await?;
     let mut report = FrontendReport {
         profile: options.profile.clone(),
@@ -135,7 +135,7 @@ async fn measure(
             ("stream", Path::Local),
             ("stream", Path::Hop),
         ] {
-            say(&format!("{answer}, {path:?}, {concurrency} at once"));
+            say(&format!("{answer}, {path:?}, concurrency {concurrency}"));
             let mut short = bench.short(answer, path, *concurrency).await?;
             short.of_echo = match (answer, path) {
                 ("whole", Path::Local | Path::Hop) => {
@@ -184,7 +184,7 @@ impl Meter {
 
 fn cpu(pid: u32) -> Result<CpuTime, LoadError> {
     CpuTime::of(pid).ok_or_else(|| {
-        let gone = std::io::Error::other(format!("process {pid} has ended"));
+        let gone = std::io::Error::other(format!("process {pid} has exited"));
         LoadError::io("read CPU times in /proc")(gone)
     })
 }
@@ -262,7 +262,7 @@ fn per(ms: f64, count: u64) -> f64 {
 impl<'a> Bench<'a> {
     async fn start(options: &'a FrontendOptions) -> Result<Self, LoadError> {
         let root = tempfile::Builder::new().prefix("dynamo-frontend-").tempdir();
-        let root = root.map_err(LoadError::io("make a temporary folder"))?;
+        let root = root.map_err(LoadError::io("create a temporary folder"))?;
         let model = root.path().join(MODEL);
         model::write(&model)?;
         let mut fleet = FleetOptions::new(&options.binary, 3);

@@ -48,7 +48,7 @@ fn row(f: &mut fmt::Formatter<'_>, candidate: &Candidate) -> fmt::Result {
         let from: String = fetch.node.chars().take(8).collect();
         writeln!(
             f,
-            "    tokens {}..{} from {from}, given up after {:.0} ms",
+            "    tokens {}..{} from {from}, timeout {:.0} ms",
             fetch.start, fetch.end, fetch.deadline_ms
         )?;
     }

@@ -62,7 +62,7 @@ impl Ask {
     /// For the report of a failure.
     pub(crate) fn words(&self) -> String {
         let (place, tries, started) = (self.place, self.tries, self.started);
-        format!("at {place:?} after {tries} tries, started: {started}")
+        format!("at {place:?} after {tries} attempts, started: {started}")
     }
 
     /// Names of the prompt's granules, and its length.

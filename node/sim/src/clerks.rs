@@ -201,13 +201,17 @@ impl World {
     /// What keeps replicated records from rest.
     pub(crate) fn records_unrest(&self) -> Option<crate::check::Unrest> {
         if let Some(h) = self.clerks.waiting() {
-            return Some(("liveness", h, "a call about a record has no answer".into()));
+            return Some(("liveness", h, "a record operation was never answered".into()));
         }
         let up = self.up();
         for h in &up {
             let stats = self.hosts.get(*h)?.live.as_ref()?.state.stats();
             if stats.ops + stats.unwritten + stats.pushes > 0 {
-                return Some(("liveness", *h, format!("records are not at rest: {stats:?}")));
+                return Some((
+                    "liveness",
+                    *h,
+                    format!("record replication has not settled: {stats:?}"),
+                ));
             }
         }
         let owners = up.len().min(3);
@@ -216,7 +220,7 @@ impl World {
             let Some(newest) = copies.iter().map(|copy| copy.version).max() else { continue };
             let have = copies.iter().filter(|copy| copy.version == newest).count();
             if have < owners {
-                let text = format!("{id:?} is on {have} disks of {owners} in its newest version");
+                let text = format!("the newest version of {id:?} is on {have} of {owners} disks");
                 return Some(("records", 0, text));
             }
         }

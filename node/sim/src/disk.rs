@@ -123,7 +123,8 @@ fn limit(slots: u32, storage: &protocol::block::StorageNamespace) -> Result<u64,
     let stride = storage.block_bytes.next_multiple_of(4096);
     let limit = (0..64).map(|more| stride * u64::from(slots) + more * 4096);
     let fits = |limit: &u64| tiers::nvme::nvme_slots(*limit, storage).is_ok_and(|n| n >= slots);
-    let wrong = || ScenarioError::Machines("the disk's limit cannot be found".into());
+    let wrong =
+        || ScenarioError::Machines("no disk limit gives the requested number of slots".into());
     limit.into_iter().find(fits).ok_or_else(wrong)
 }
 

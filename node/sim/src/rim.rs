@@ -199,7 +199,7 @@ impl World {
 
     fn gossip_frame(&mut self, h: usize, peer: usize, bytes: &[u8]) {
         let Ok(frame) = decode(bytes) else {
-            return self.watch.found("wire", h, "a frame between honest nodes cannot be read");
+            return self.watch.found("wire", h, "a frame between correct nodes cannot be decoded");
         };
         let Some(from) = self.hosts.get(peer).map(|host| host.id) else { return };
         match wiring::hear(from, frame) {

@@ -277,14 +277,20 @@ impl Scenario {
         within("cluster.nvme_slots", c.nvme_slots, 0, 1 << 22, "0 to 4194304")?;
         if c.nvme_slots > 0 && c.dram_slots == 0 {
             let value = c.nvme_slots.to_string();
-            let must = "0 without DRAM: blocks pass through it";
+            let must = "0 without a DRAM tier, because NVMe blocks pass through DRAM";
             return Err(ScenarioError::Value { key: "cluster.nvme_slots", value, must });
         }
         within("cluster.max_batch", c.max_batch, 1, 4096, "1 to 4096")?;
         let most = c.max_batched_tokens;
         within("cluster.max_batched_tokens", most, c.max_batch, 1 << 20, "max_batch to 1048576")?;
         let pool = c.engine_slots.saturating_mul(c.block_tokens);
-        within("cluster.context", c.context, 64, pool.max(64), "64 to the tokens of a pool")?;
+        within(
+            "cluster.context",
+            c.context,
+            64,
+            pool.max(64),
+            "64 to the pool's capacity in tokens",
+        )?;
         within("cluster.speedup", c.speedup, 0.05, 1e6, "0.05 to 1000000")?;
         within("cluster.starvation_ms", c.starvation_ms, 100, 600_000, "100 to 600000")?;
         self.check_workload()?;

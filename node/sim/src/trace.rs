@@ -95,7 +95,7 @@ struct SessionRequest {
 /// Refuses times and lengths that no recorder writes. Lines are counted from 0 here.
 fn sound(line: usize, at: f64, input: u32, output: u32) -> Result<(), TraceError> {
     let what = if !(0.0..=1e12).contains(&at) {
-        format!("the time {at} is none")
+        format!("the timestamp {at} is out of range")
     } else if input > LENGTH_MAX || output > LENGTH_MAX {
         format!("a length is greater than {LENGTH_MAX} tokens")
     } else {
@@ -140,7 +140,7 @@ impl Trace {
             }
         }
         if trace.requests.is_empty() {
-            return Err(TraceError { line: 1, what: "there is no request in it".into() });
+            return Err(TraceError { line: 1, what: "the trace contains no request".into() });
         }
         trace.requests.sort_by_key(|request| request.at);
         Ok(trace)

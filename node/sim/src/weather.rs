@@ -64,7 +64,7 @@ impl World {
         let records = self.load_records(h);
         let booted = boot(&self.scenario, &keypair, h, incarnation, (now, seed), records);
         let Ok(mut live) = booted else {
-            return self.watch.found("wire", h, "the machines could not be built again");
+            return self.watch.found("wire", h, "the node's state machines could not be rebuilt");
         };
         live.dram.careless = self.planted.is_careless();
         if let Some(host) = self.hosts.get_mut(h) {

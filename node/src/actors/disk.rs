@@ -45,8 +45,8 @@ fn pass_on(node: &impl Ear, event: DiskEvent) {
         DiskEvent::Quarantined { reason } => {
             tracing::error!(
                 reason,
-                "the NVMe tier cannot be used; the node goes on without it and tries again: \
-                 mend or empty the disk of nvme.dir, or move the folder `nvme` away"
+                "the NVMe tier cannot be used; the node continues without it and will retry: \
+                 repair or free up the disk of nvme.dir, or move the folder `nvme` away"
             );
         }
         DiskEvent::Read { result: DiskRead::Corrupt, .. } => {

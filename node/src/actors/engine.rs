@@ -68,7 +68,7 @@ pub(crate) async fn run(
     while let Some(lease) = releases.recv().await {
         node.tell(kvstore::In::Released(lease), None);
     }
-    tracing::debug!(engine = engine.0, "engine events ended");
+    tracing::debug!(engine = engine.0, "the engine's event stream ended");
 }
 
 /// Tells the block manager, and the node what concerns it.

@@ -60,7 +60,7 @@ pub(crate) fn load(records: &Records, now: UnixTime) -> Result<Vec<Record>, Reco
         let Some(Stored { at, mut record }) =
             stored.filter(|stored| key(&stored.record.id) == name)
         else {
-            tracing::warn!("a replicated record is damaged on disk; other owners have it");
+            tracing::warn!("a replicated record is damaged on disk; other owners have replicas");
             useless.push((name, None));
             continue;
         };
@@ -85,7 +85,12 @@ pub(crate) fn start(
     let board = Arc::downgrade(board);
     let work = move || run(&records, &board, orders);
     let thread = std::thread::Builder::new().name("records".into()).spawn(work);
-    thread.map_err(|error| Fault::new(error, "the system refuses threads to this process"))
+    thread.map_err(|error| {
+        Fault::new(
+            error,
+            "the system cannot start another thread; check the process and memory limits",
+        )
+    })
 }
 
 fn run(records: &Records, board: &Weak<Switchboard>, mut orders: mpsc::Receiver<DiskOp>) {
@@ -113,7 +118,7 @@ fn run(records: &Records, board: &Weak<Switchboard>, mut orders: mpsc::Receiver<
         }
         let result = records.apply(KIND, changes);
         if let Err(error) = &result {
-            tracing::error!(%error, "replicated records could not be written; they are tried again");
+            tracing::error!(%error, "replicated records could not be written; the write will be retried");
         }
         let Some(board) = board.upgrade() else { return };
         let done = done.into_iter().map(|write| (write, result.is_ok()));

@@ -23,8 +23,8 @@ impl Forms {
             tracing::warn!(
                 model,
                 forms,
-                "nodes serve this model with blocks of different forms: they share no KV blocks \
-                 (the engine, its block_tokens and the kind of its KV values must be equal)"
+                "nodes serve this model with different block layouts, so they share no KV \
+                 blocks (the engine, its block_tokens and its KV data type must match)"
             );
         }
     }

@@ -86,7 +86,7 @@ pub(crate) async fn run(node: Arc<Node>) {
                 busy.remove(&card);
                 match outcome {
                     Ok(name) => {
-                        tracing::info!(model = name, "requests for this model are taken here too");
+                        tracing::info!(model = name, "this node now also accepts requests for this model");
                         failing.remove(&card);
                         node.relist();
                     }
@@ -99,7 +99,8 @@ pub(crate) async fn run(node: Arc<Node>) {
                         };
                         let until = Instant::now() + pause;
                         failing.insert(card, Failing { times, until });
-                        tracing::warn!(%reason, "a model of other nodes cannot be offered here yet");
+                        tracing::warn!(%reason, "this node cannot yet accept requests for a model that other nodes \
+                             serve");
                     }
                 }
             }
@@ -114,7 +115,9 @@ async fn told(
 ) -> Result<String, Unlearnt> {
     match AssertUnwindSafe(learning).catch_unwind().await {
         Ok(outcome) => outcome,
-        Err(_) => Err(Unlearnt::Passing("learning a model ended unexpectedly".to_owned())),
+        Err(_) => {
+            Err(Unlearnt::Passing("fetching a model's metadata ended unexpectedly".to_owned()))
+        }
     }
 }
 
@@ -156,7 +159,7 @@ fn open(
     let processor = Processor::from_card(card, &tokenizer.bytes, &options)?;
     for blob in [named, tokenizer].into_iter().filter(|blob| !blob.shelved) {
         if let Err(error) = shelf.put(&blob.digest, &blob.bytes) {
-            tracing::warn!(%error, "a fetched tokenizer could not be kept on disk");
+            tracing::warn!(%error, "a fetched tokenizer could not be saved to disk");
         }
     }
     Ok(processor)
@@ -165,15 +168,15 @@ fn open(
 /// Reads a card, and checks that it says what its engine's heartbeat says.
 fn read(bytes: &[u8], offer: &Offer) -> Result<ModelCard, &'static str> {
     let card: ModelCard =
-        protocol::wire::decode(bytes).map_err(|_| "its card is of another version")?;
+        protocol::wire::decode(bytes).map_err(|_| "its model card has an unsupported version")?;
     let named = |name: &String| !name.is_empty() && name.len() <= NAME_MAX;
     let lists = [card.aliases.len(), card.stop_tokens.len(), card.specials.len()];
     if !named(&card.name) || !card.aliases.iter().all(named) || lists.iter().any(|n| *n > LIST_MAX)
     {
-        return Err("its card has names or lists that are too long");
+        return Err("its model card has names or lists that are too long");
     }
     if routing_id(&card.routing) != offer.routing || card.name != offer.name {
-        return Err("its card is about another model");
+        return Err("its model card describes another model");
     }
     Ok(card)
 }
@@ -185,7 +188,7 @@ async fn blob(node: &Arc<Node>, digest: BlobDigest, from: &[NodeId]) -> Result<B
     if let Ok(Some(bytes)) = kept {
         return Ok(Blob { digest, bytes, shelved: true });
     }
-    let mut last = "no holder is known".to_owned();
+    let mut last = "no known node has it".to_owned();
     // Not all nodes ask the same one.
     let first = node.id.0.iter().fold(0usize, |sum, byte| sum + usize::from(*byte));
     let (before, after) = from.split_at(first.checked_rem(from.len()).unwrap_or(0));

@@ -77,14 +77,14 @@ pub(super) async fn serve(
                         Box::pin(watcher.watch(connection)).await
                     }
                     Some(Ok(Err(error))) => {
-                        tracing::debug!(%peer, %error, "no TLS with a client");
+                        tracing::debug!(%peer, %error, "the TLS handshake with a client failed");
                         return;
                     }
                     Some(Err(_)) | None => return,
                 },
             };
             if let Err(error) = ended {
-                tracing::debug!(%peer, %error, "an HTTP connection broke");
+                tracing::debug!(%peer, %error, "an HTTP connection failed");
             }
         });
     }

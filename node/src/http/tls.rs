@@ -56,7 +56,7 @@ impl Certificate {
 
     /// Keeps it up to date.
     pub(super) async fn watch(mut self, stop: CancellationToken) {
-        let meaning = "the TLS certificate was not read again; the former stays in use";
+        let meaning = "the TLS certificate could not be reloaded; the previous one stays in use";
         watch(stop, meaning, || self.look()).await;
     }
 
@@ -65,15 +65,15 @@ impl Certificate {
         if seen != self.seen {
             self.current.0.store(Arc::new(certified));
             self.seen = seen;
-            tracing::info!("TLS certificate read again");
+            tracing::info!("TLS certificate reloaded");
         }
         Ok(())
     }
 }
 
 fn read(chain: &Path, key: &Path) -> Result<(blake3::Hash, CertifiedKey), Fault> {
-    const HELP: &str = "http.tls_cert names a PEM file with the certificate and those it hangs on, \
-                        http.tls_key one with its private key";
+    const HELP: &str = "set http.tls_cert to a PEM file with the certificate chain and http.tls_key to a PEM \
+         file with its private key";
     check_owner_only(key, "the TLS key")?;
     let wrong = |path: &Path, why: String| Fault::new(format!("{}: {why}", path.display()), HELP);
     let mut hash = blake3::Hasher::new();
@@ -85,13 +85,14 @@ fn read(chain: &Path, key: &Path) -> Result<(blake3::Hash, CertifiedKey), Fault>
         certificates.push(certificate);
     }
     if certificates.is_empty() {
-        return Err(wrong(chain, "there is no certificate in it".into()));
+        return Err(wrong(chain, "the file contains no certificate".into()));
     }
     let secret =
         PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(key, error.to_string()))?;
     hash.update(secret.secret_der());
     let provider: CryptoProvider = ring::default_provider();
-    let certified = CertifiedKey::from_der(certificates, secret, &provider)
-        .map_err(|error| wrong(key, format!("it does not go with {}: {error}", chain.display())))?;
+    let certified = CertifiedKey::from_der(certificates, secret, &provider).map_err(|error| {
+        wrong(key, format!("the key does not match {}: {error}", chain.display()))
+    })?;
     Ok((hash.finalize(), certified))
 }

@@ -30,7 +30,7 @@ impl Codec for DirectCodec {
         io.read_exact(&mut length).await?;
         let length = u32::from_le_bytes(length) as usize;
         if length > protocol::wire::FRAME_MAX {
-            return Err(invalid(format!("{length} bytes are over the limit")));
+            return Err(invalid(format!("{length} bytes exceed the frame size limit")));
         }
         let mut bytes = Vec::new();
         io.take(length as u64).read_to_end(&mut bytes).await?;

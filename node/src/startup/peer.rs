@@ -14,8 +14,8 @@ use zeroize::Zeroizing;
 pub(super) async fn resolve(peer: &str) -> Result<Vec<SocketAddr>, Fault> {
     let bad = || {
         Fault::usage(
-            format!("{peer:?} is not a peer"),
-            "give host:port, a multiaddr as /ip4/10.0.0.1/tcp/7600, or a ticket",
+            format!("{peer:?} is not a peer address"),
+            "give host:port, a multiaddr such as /ip4/10.0.0.1/tcp/7600, or a ticket",
         )
     };
     if let Some(ticket) = peer.strip_prefix("dnt1-") {
@@ -52,7 +52,8 @@ fn from_multiaddr(text: &str) -> Option<SocketAddr> {
 
 /// The token from the file, the variable DYNAMO_JOIN_TOKEN, or typed at a prompt; never argv.
 pub(super) fn token(args: &JoinArgs) -> Result<JoinToken, Fault> {
-    let help = "copy DATA_DIR/join-token of a member to this machine and name it with --token-file";
+    let help =
+        "copy DATA_DIR/join-token from a member to this machine and pass it with --token-file";
     let text = match (&args.token_file, std::env::var("DYNAMO_JOIN_TOKEN")) {
         (Some(file), _) => read_text(file).map_err(|error| {
             Fault::usage(format!("cannot read the token file {}: {error}", file.display()), help)

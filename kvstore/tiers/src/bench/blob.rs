@@ -38,7 +38,9 @@ impl Blob {
         for (_, block) in part.shuffled() {
             let value = self.0.get_pinned(block.key.prefix.0.to_be_bytes())?;
             if value.is_none_or(|value| ContentDigest::of(&value) != block.signed.digest) {
-                return Err(BenchError::Lost("BlobDB gave other bytes".to_owned()));
+                return Err(BenchError::Lost(
+                    "BlobDB returned different bytes than were written".to_owned(),
+                ));
             }
         }
         Ok(())

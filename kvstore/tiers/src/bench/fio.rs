@@ -28,7 +28,7 @@ impl Fio {
                 Some(Self { dir: dir.to_owned(), value, job_bytes, jobs: jobs.max(1) })
             }
             _ => {
-                notes.push("fio is not installed: no comparison with it".to_owned());
+                notes.push("fio is not installed, so the comparison with it is skipped".to_owned());
                 None
             }
         }

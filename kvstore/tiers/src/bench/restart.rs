@@ -40,7 +40,10 @@ pub(super) fn measure(dir: &Path, records: u32) -> Result<RestartFigures, BenchE
     let opened = open()?;
     let seconds = start.elapsed().as_secs_f64();
     if opened.found.len() != records as usize {
-        return Err(BenchError::Lost(format!("{} of {records} found", opened.found.len())));
+        return Err(BenchError::Lost(format!(
+            "only {} of {records} records were found",
+            opened.found.len()
+        )));
     }
     let index_bytes = {
         use crate::nvme::Index;

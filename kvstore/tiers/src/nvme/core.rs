@@ -51,7 +51,7 @@ pub enum WriteError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
     /// The slot holds other bytes; its record is gone.
-    #[error("the slot holds other bytes than its record says")]
+    #[error("the slot's contents do not match its index record")]
     Corrupt,
     /// The disk failed.
     #[error(transparent)]
@@ -322,10 +322,10 @@ impl<D: Disk, I: Index> Nvme<D, I> {
         let block = job.block;
         let elsewhere = block.parent.is_some_and(|parent| parent.storage != self.storage);
         if block.key.storage != self.storage || elsewhere {
-            return refused("the block is of another storage namespace");
+            return refused("the block belongs to another storage namespace");
         }
         if block.signed.key != block.key || job.bytes.len() as u64 != self.layout.block_bytes {
-            return refused("the block's digest or length is not its own");
+            return refused("the block does not match its digest or length");
         }
         let Some((extent, _)) = self.layout.place(job.slot) else {
             return refused("there is no such slot");

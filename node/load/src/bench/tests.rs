@@ -29,7 +29,7 @@ async fn every_arm_has_fresh_nodes_and_all_its_calls() {
         assert!(arm.ttft_ms.p50.is_some());
     }
     assert_eq!(lines.iter().filter(|line| line.contains("starting 3 nodes")).count(), 4);
-    assert!(lines.last().unwrap().contains("arm 4 of 4: kv, 2 sessions: 12 of 12 calls"));
+    assert!(lines.last().unwrap().contains("run 4 of 4: kv, 2 sessions: 12 of 12 calls"));
 }
 
 #[tokio::test]

@@ -7,18 +7,18 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Kills a node with SIGKILL at random moments under load, on one data folder, and checks after each
-/// start that its disk tier is warm, within its limit, and that every answer is what it was before
-/// anything was cached. Prints the figures as JSON; exit status 1 when something was wrong.
+/// start that its disk tier is warm, within its limit, and that every response matches the
+/// uncached reference. Prints the results as JSON; exits with status 1 if a check fails.
 #[derive(Parser, Debug)]
 #[command(name = "dynamo-crash", version)]
 struct Args {
     /// The node binary. Default: dynamo-node beside this program.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// How often it is killed.
+    /// Number of times to kill the node.
     #[arg(long, default_value_t = 1000)]
     kills: u32,
-    /// Seed of prompts and moments.
+    /// Random seed for prompts and kill times.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Longest time between start and kill, in milliseconds.
@@ -31,8 +31,8 @@ async fn main() -> ExitCode {
     let args = Args::parse();
     let beside = || Some(std::env::current_exe().ok()?.with_file_name("dynamo-node"));
     let Some(binary) = args.binary.or_else(beside).filter(|binary| binary.is_file()) else {
-        eprintln!("error: there is no node binary beside this program");
-        eprintln!("help: build it (./dev build) or name it with --binary");
+        eprintln!("error: the dynamo-node binary was not found");
+        eprintln!("help: put it next to this program or give its path with --binary");
         return ExitCode::FAILURE;
     };
     let options = CrashOptions {

@@ -49,7 +49,9 @@ impl<'a> Equality<'a> {
         agents: &[&AgentRun],
         screen: &mut Screen<'_>,
     ) -> Result<Vec<String>, LoadError> {
-        screen.phase("the same prompts cold, cached and fetched from a peer: equal tokens?")?;
+        screen.phase(
+            "checking that a prompt gives the same tokens cold, cached and fetched from a peer",
+        )?;
         screen.line(
             "prompt  run            on   tokens    gpu   dram  nvme   peer computed ttft ms  ids",
         )?;
@@ -86,7 +88,9 @@ impl<'a> Equality<'a> {
                 break;
             }
             if attempt + 1 < self.settle.len() {
-                screen.line("        nothing came from the peer; once more, with a longer wait")?;
+                screen.line(
+                    "        nothing was fetched from the peer; retrying with a longer wait",
+                )?;
             }
         }
         Ok(failures)
@@ -153,7 +157,7 @@ fn judge(number: usize, runs: &Runs) -> Vec<String> {
         require(!outcome.token_ids.is_empty(), format!("the {name} run returned no token ids"));
         require(
             outcome.token_ids == runs.cold.token_ids,
-            format!("the {name} run gave other tokens than the cold run"),
+            format!("the {name} run returned different tokens than the cold run"),
         );
     }
     for (name, outcome) in [named[0], named[3]] {

@@ -32,6 +32,6 @@ pub(super) fn pick() -> io::Result<Ports> {
     }
     Err(io::Error::new(
         io::ErrorKind::AddrInUse,
-        "no port is free for TCP and UDP together with the next one",
+        "no two consecutive ports are free for both TCP and UDP",
     ))
 }

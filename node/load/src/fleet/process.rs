@@ -239,7 +239,7 @@ impl Node {
             Ok(Err(error)) => Err(LoadError::io(format!("wait for n{}", self.index()))(error)),
             Err(_) => Err(LoadError::Node {
                 node: self.index(),
-                what: format!("did not end within {} s", within.as_secs()),
+                what: format!("did not exit within {} s", within.as_secs()),
                 log: self.log_tail(),
             }),
         }
@@ -294,7 +294,7 @@ impl Failure {
             }
             Cause::Files(what, source) => return LoadError::Io { what, source },
             Cause::Silent(seconds) => format!("was not ready within {seconds} s"),
-            Cause::Ended(Some(exit)) => format!("ended before it was ready ({exit})"),
+            Cause::Ended(Some(exit)) => format!("exited before it was ready ({exit})"),
             Cause::Ended(None) => "closed its stdout before it was ready".to_owned(),
         };
         LoadError::Node { node: self.node, what, log: self.log }

@@ -37,7 +37,7 @@ impl Echo {
         let host = address.and_then(|address| address.parse().ok());
         let host = host.ok_or_else(|| LoadError::Answer {
             url: "dynamo-node bench echo".into(),
-            reason: format!("expected `ready http://IP:PORT`, it said {line:?}"),
+            reason: format!("expected `ready http://IP:PORT`, got {line:?}"),
         })?;
         Ok(Self { host, child })
     }

@@ -47,7 +47,7 @@ const TEMPLATE: &str = r#"{%- if tools %}
 
 /// Writes the folder's files.
 pub(super) fn write(folder: &Path) -> Result<(), LoadError> {
-    std::fs::create_dir_all(folder).map_err(LoadError::io("make the model's folder"))?;
+    std::fs::create_dir_all(folder).map_err(LoadError::io("create the model's folder"))?;
     let (tokenizer, vocabulary) = tokenizer();
     let config = json!({
         "architectures": ["LlamaForCausalLM"], "hidden_size": HIDDEN, "intermediate_size": HIDDEN,

@@ -60,7 +60,8 @@ impl Head {
         for (name, value) in lines.filter_map(|line| line.split_once(':')) {
             match (name, value.trim()) {
                 ("content-length", length) => {
-                    body = Some(Body::Length(length.parse().map_err(|_| odd("odd length"))?));
+                    body =
+                        Some(Body::Length(length.parse().map_err(|_| odd("an invalid length"))?));
                 }
                 ("transfer-encoding", "chunked") => body = Some(Body::Chunks),
                 _ => {}
@@ -79,7 +80,7 @@ impl Head {
 }
 
 fn odd(what: &str) -> io::Error {
-    io::Error::other(format!("the answer has {what}"))
+    io::Error::other(format!("the response has {what}"))
 }
 
 impl Wire {

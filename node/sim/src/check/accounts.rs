@@ -9,12 +9,16 @@ pub(super) fn at_rest(stats: &Stats) -> Result<(), String> {
         c.engine_tokens + c.dram_tokens + c.nvme_tokens + c.peer_tokens + c.uncached_tokens;
     if c.queried_tokens != sources {
         let queried = c.queried_tokens;
-        return Err(format!("{queried} tokens were queried, their sources add up to {sources}"));
+        return Err(format!(
+            "{queried} tokens were queried, but their sources add up to {sources}"
+        ));
     }
     let decided = c.fetch_verified + c.fetch_absent + c.fetch_corrupt + c.fetch_failed;
     if c.fetch_asked != decided {
         let asked = c.fetch_asked;
-        return Err(format!("{asked} blocks were asked of peers, {decided} were decided"));
+        return Err(format!(
+            "{asked} blocks were requested from peers, but {decided} have an outcome"
+        ));
     }
     Ok(())
 }

@@ -71,7 +71,8 @@ impl Answers {
         if self.over.contains_key(id) {
             return Err(format!("{id:?} is answered twice"));
         }
-        let request = self.requests.get_mut(id).ok_or("an item of an unknown request")?;
+        let request =
+            self.requests.get_mut(id).ok_or("a stream item belongs to an unknown request")?;
         match request.end {
             End::Excused => return Ok(()),
             End::Answered => return Err(format!("{id:?} is answered twice")),
@@ -86,13 +87,13 @@ impl Answers {
                 }
                 if told != asked {
                     return Err(format!(
-                        "{id:?} has {asked} prompt tokens, its sources add up to {told}"
+                        "{id:?} has {asked} prompt tokens, but its sources add up to {told}"
                     ));
                 }
             }
             StreamItem::Tokens(tokens) => {
                 if !request.started {
-                    return Err(format!("{id:?} has tokens before its start"));
+                    return Err(format!("{id:?} sent tokens before its start event"));
                 }
                 request.tokens.extend(tokens);
             }
@@ -101,7 +102,7 @@ impl Answers {
                 request.end = End::Answered;
                 if finish.output_tokens as usize != request.tokens.len() {
                     let (told, got) = (finish.output_tokens, request.tokens.len());
-                    return Err(format!("{id:?} says {told} tokens and sent {got}"));
+                    return Err(format!("{id:?} reported {told} tokens but sent {got}"));
                 }
                 return self.verify(id, finish.reason);
             }
@@ -175,7 +176,7 @@ fn reference(config: &mock::Config, prompt: &Prompt) -> Result<(Vec<Token>, Fini
             }
         }
         let Some(next) = engine.deadline() else {
-            return Err("the reference engine stands still".into());
+            return Err("the reference engine has stalled".into());
         };
         engine.tick(next, &mut out);
     }

@@ -35,7 +35,7 @@ impl Disks {
         if used <= limit {
             return Ok(());
         }
-        Err(format!("{used} bytes lie on a disk limited to {limit}"))
+        Err(format!("{used} bytes are stored on a disk limited to {limit}"))
     }
 
     pub(super) fn op(&mut self, host: usize, op: &DiskOp) {
@@ -111,7 +111,9 @@ impl Disks {
             return Ok((0, 0));
         }
         if there * 100 < count * 99 {
-            return Err(format!("of {count} durable blocks a restart finds {there}"));
+            return Err(format!(
+                "only {there} of {count} durable blocks were found after a restart"
+            ));
         }
         Ok((count, there))
     }

@@ -139,7 +139,7 @@ impl Watch {
         match output {
             Out::Granted(grant) => {
                 let Some((engine, pins)) = self.pending.remove(&(host, grant.lease)) else {
-                    return self.found("slots", host, "a lease is granted that nobody asked for");
+                    return self.found("slots", host, "a lease was granted without a request");
                 };
                 for (names, ttl) in pins {
                     self.pins.pinned(host, now, &names, ttl);
@@ -231,7 +231,10 @@ impl World {
             })
         });
         if let Some(wrong) = wrong {
-            let text = format!("{:?} is lent with other bytes than were signed", wrong.key);
+            let text = format!(
+                "{:?} is served to a peer with bytes that do not match its signed digest",
+                wrong.key
+            );
             self.watch.found("bytes", h, text);
         }
     }
@@ -267,8 +270,8 @@ impl World {
         let Some(found) = live.engines.get(&engine) else { return };
         let stats = found.machine.stats();
         let wrong = [
-            (stats.wrong_bytes, "a block was copied in that is not what its tokens imply"),
-            (stats.wrong_slots, "a block was reused that is not what its tokens imply"),
+            (stats.wrong_bytes, "a block was copied in whose contents do not match its tokens"),
+            (stats.wrong_slots, "a block was reused whose contents do not match its tokens"),
             (stats.overwritten, "a slot was written by another sequence"),
         ];
         if let Some((_, text)) = wrong.into_iter().find(|(count, _)| *count > 0) {
@@ -276,7 +279,11 @@ impl World {
         }
         // After a restart the block manager may ask for what went with the old pool.
         if stats.violations > 0 && found.life == 0 {
-            self.watch.found("slots", h, "the engine was asked for what the contract forbids");
+            self.watch.found(
+                "slots",
+                h,
+                "the engine received an operation that its contract forbids",
+            );
         }
     }
 

@@ -39,7 +39,10 @@ impl Lives {
         if self.lived.keys().any(contends) || self.ended.keys().any(takes_over) {
             return Ok(());
         }
-        Err(format!("the life {} of {node:?}, which goes on, is forgotten", incarnation.counter))
+        Err(format!(
+            "incarnation {} of {node:?} was removed while still running",
+            incarnation.counter
+        ))
     }
 
     /// A node sees another in some state: how long after its death it was noticed first, and whether

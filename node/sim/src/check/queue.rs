@@ -49,7 +49,7 @@ impl Order {
         let oldest = of.filter(|(_, w)| w.strict == one.strict).map(|(_, w)| w.since).min();
         match oldest {
             Some(oldest) if one.since.since(oldest) > self.bound => Err(format!(
-                "{id:?} is admitted before one that waits {} ms longer",
+                "{id:?} was admitted before a request that had waited {} ms longer",
                 one.since.since(oldest).as_ms()
             )),
             _ => Ok(()),

@@ -16,11 +16,15 @@ impl World {
             let h = self.clients.open.get(id).map_or(0, |open| open.host);
             let live = self.hosts.get(h).and_then(|host| host.live.as_ref());
             let ask = live.and_then(|live| live.asks.get(id)).map(|ask| ask.words());
-            return Some(("liveness", h, format!("{id:?} has no end: {ask:?}")));
+            return Some(("liveness", h, format!("{id:?} never finished: {ask:?}")));
         }
         if let Some(agent) = self.clients.agents.iter().position(|agent| agent.is_asking()) {
             let tries = self.clients.agents.get(agent).map_or(0, |agent| agent.tries());
-            return Some(("liveness", 0, format!("agent {agent} waits, after {tries} tries")));
+            return Some((
+                "liveness",
+                0,
+                format!("agent {agent} is still waiting after {tries} attempts"),
+            ));
         }
         if self.watch.open_requests() > 0 {
             return Some(("answers", 0, "a request was never answered".into()));
@@ -35,28 +39,28 @@ impl World {
         let watched = self.watch.leases(h);
         let live = self.hosts.get(h)?.live.as_ref()?;
         let tables = [
-            (live.asks.len(), "requests that came in here"),
+            (live.asks.len(), "requests received by this node"),
             (live.fetches.len(), "fetches"),
-            (live.lendings.len(), "reads of peers"),
+            (live.lendings.len(), "reads by peers"),
         ];
         if let Some(run) = live.runs.values().next() {
-            return Some(("liveness", h, format!("a request runs here: {}", run.words())));
+            return Some(("liveness", h, format!("a request is still running: {}", run.words())));
         }
         if let Some((count, what)) = tables.into_iter().find(|(count, _)| *count > 0) {
-            return Some(("liveness", h, format!("{count} {what} have no end")));
+            return Some(("liveness", h, format!("{count} {what} never finished")));
         }
         let stats = live.store.stats();
         let counts = [
             (stats.leases, "leases"),
             (stats.operations, "operations"),
             (stats.reads, "reads"),
-            (watched, "leases, as far as was seen,"),
+            (watched, "leases tracked by the checker"),
         ];
         if let Some((count, what)) = counts.into_iter().find(|(count, _)| *count > 0) {
-            return Some(("leases", h, format!("{count} {what} are left")));
+            return Some(("leases", h, format!("{count} {what} are still open")));
         }
         let tier = stats.tiers.iter().find(|t| t.slots.leased + t.slots.draining > 0);
-        tier.map(|tier| ("leases", h, format!("slots are in use: {tier:?}")))
+        tier.map(|tier| ("leases", h, format!("slots are still in use: {tier:?}")))
     }
 
     /// What nodes do not agree on.
@@ -78,7 +82,7 @@ impl World {
                 let Some((other, _, incarnation, _)) = of else { continue };
                 if view.state != MemberState::Alive || view.incarnation != *incarnation {
                     let text = format!(
-                        "node {other} is seen {:?} in life {}",
+                        "node {other} is seen as {:?} in incarnation {}",
                         view.state, view.incarnation.counter
                     );
                     return Some(("liveness", *h, text));
@@ -102,8 +106,9 @@ impl World {
                     let told = live.gossip.applied().find(|(of, _, _)| of == node);
                     let told = told.map(|(_, life, seq)| (life.counter, seq.0));
                     let text = format!(
-                        "of node {other} (life {}, {} entries) it knows (life, seq, entries) \
-                         {known:?}; that node itself {own:?}; gossip here is at {told:?}",
+                        "the index has (incarnation, seq, entries) {known:?} for node {other} \
+                         (incarnation {}, {} entries); that node's own index has {own:?}; local \
+                         gossip is at {told:?}",
                         incarnation.counter, truth.count
                     );
                     return Some(("index", *h, text));
@@ -134,7 +139,7 @@ impl World {
             self.watch.judge("accounts", h, accounts::at_rest(&stats));
             self.watch.judge("slots", h, accounts::slots(&stats, sizes));
             if !is_consistent {
-                self.watch.found("queue", h, "the queue's books do not agree");
+                self.watch.found("queue", h, "the queue's accounting is inconsistent");
             }
         }
     }

@@ -173,14 +173,16 @@ impl Book {
                 let value = found.value.as_deref();
                 let known = value.is_none_or(|value| story.wrote(value));
                 if !known {
-                    return Err(format!("{id:?}: bytes are read that were never put"));
+                    return Err(format!("{id:?}: a read returned bytes that were never written"));
                 }
                 if value.is_none() && !found.confirmed {
-                    return Err(format!("{id:?}: nobody knows that it is absent, and it is said"));
+                    return Err(format!(
+                        "{id:?}: the record was reported absent without confirmation"
+                    ));
                 }
                 let checked = found.confirmed && is_calm && !story.is_void;
                 if checked && story.calm_since() > changed_at && !story.allows(value, start) {
-                    return Err(format!("{id:?}: a read finds {} instead", words(value)));
+                    return Err(format!("{id:?}: a read unexpectedly returned {}", words(value)));
                 }
                 return Ok(());
             }
@@ -192,7 +194,7 @@ impl Book {
             Answer::Got(Err(_)) => return Ok(()),
         };
         let Some(at) = story.ops.iter().position(|op| op.call == call) else {
-            return Err(format!("{id:?}: a call gets the answer of another kind"));
+            return Err(format!("{id:?}: a call received the wrong kind of response"));
         };
         if let Some(op) = story.ops.get_mut(at) {
             (op.end, op.outcome) = (Some(now), outcome);
@@ -201,7 +203,7 @@ impl Book {
         if outcome == Outcome::Nothing {
             let checked = is_calm && !story.is_void && story.calm_since() > changed_at;
             return match checked && !story.allows(None, start) {
-                true => Err(format!("{id:?}: a deletion finds nothing instead")),
+                true => Err(format!("{id:?}: a deletion unexpectedly found no record")),
                 false => Ok(()),
             };
         }
@@ -216,7 +218,7 @@ impl Book {
         let have = copies.iter().filter(is_new).count() as u64 + (losses - op.losses);
         if have < nodes.min(2) as u64 {
             let left = words(op.leaves.as_deref());
-            return Err(format!("{id:?}: {left} is acknowledged and on {have} disks"));
+            return Err(format!("{id:?}: {left} was acknowledged but is on only {have} disks"));
         }
         Ok(())
     }
@@ -232,7 +234,10 @@ impl Book {
                     Answer::Got(Ok(found)) => words(found.value.as_deref()),
                     _ => format!("{other:?}"),
                 };
-                return Err(format!("at rest a read finds {told} and not {}", words(expected)));
+                return Err(format!(
+                    "after settling, a read returned {told} instead of {}",
+                    words(expected)
+                ));
             }
         }
         let Some(newest) = newest else { return Ok(()) };
@@ -248,7 +253,10 @@ impl Book {
         let found = newest.and_then(content);
         match story.allows(found, Time(u64::MAX)) {
             true => Ok(()),
-            false => Err(format!("{id:?}: at rest there is {}", words(found))),
+            false => Err(format!(
+                "{id:?}: after settling, the record unexpectedly holds {}",
+                words(found)
+            )),
         }
     }
 }
@@ -275,7 +283,7 @@ fn words(value: Option<&[u8]>) -> String {
         Some(value) => {
             let number =
                 value.iter().take(8).rev().fold(0u64, |n, byte| (n << 8) | u64::from(*byte));
-            format!("what call {number} put")
+            format!("the value of call {number}")
         }
     }
 }

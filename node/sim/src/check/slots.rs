@@ -49,7 +49,10 @@ impl Slots {
         }
         if slot.generation <= uses.generation {
             let generation = uses.generation.0;
-            return Err(format!("slot {} is given again in generation {generation}", slot.slot.0));
+            return Err(format!(
+                "slot {} is allocated again in generation {generation}",
+                slot.slot.0
+            ));
         }
         uses.writer = Some(lease);
         uses.generation = slot.generation;
@@ -71,7 +74,7 @@ impl Slots {
             let uses = self.uses.entry((pool, slot.slot)).or_default();
             if slot.generation != uses.generation {
                 return Err(format!(
-                    "slot {} is ready in a generation that it is not in",
+                    "slot {} is reported ready in the wrong generation",
                     slot.slot.0
                 ));
             }

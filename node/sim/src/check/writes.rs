@@ -32,7 +32,7 @@ impl Writes {
         let slot = permit.slot;
         if let Some(other) = self.slots.insert((host, slot.slot.0), slot) {
             return Err(format!(
-                "DRAM slot {} in generation {} is given away again",
+                "DRAM slot {} in generation {} is allocated again during a write",
                 other.slot.0, other.generation.0
             ));
         }
@@ -104,6 +104,6 @@ impl Writes {
         if self.slots.get(&(host, to.slot.0)) == Some(&to) {
             return Ok(());
         }
-        Err(format!("a write to DRAM slot {} outside generation {}", to.slot.0, to.generation.0))
+        Err(format!("DRAM slot {} is written outside generation {}", to.slot.0, to.generation.0))
     }
 }

@@ -132,7 +132,7 @@ impl World {
         let Some(agent) = self.clients.agents.get(id) else { return };
         if hopeless || agent.tries > TRIES {
             if !hopeless {
-                self.watch.found("liveness", 0, "a turn was not served in hundreds of tries");
+                self.watch.found("liveness", 0, "a turn was not served after hundreds of attempts");
             }
             return self.agent_ends(id);
         }

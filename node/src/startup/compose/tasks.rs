@@ -77,11 +77,11 @@ async fn watch_machines(node: Arc<Node>) {
         () = shell::gone(&machines.gossip) => "gossip",
         () = shell::gone(&machines.router) => "router",
         () = shell::gone(&machines.store) => "block manager",
-        () = shell::gone(&machines.state) => "keeper of replicated records",
+        () = shell::gone(&machines.state) => "replicated record store",
     };
     node.fail(Fault::new(
         format!("the {gone} of this node panicked"),
-        "this is a defect; please report it with the log, and start the node again",
+        "this is a bug; please report it with the log, and restart the node",
     ));
 }
 
@@ -151,7 +151,7 @@ async fn follow_news(
                 }
             }
             News::Twin(theirs) => node.fail(Fault::new(
-                format!("another live process has this node's identity (its boot {})", theirs.counter),
+                format!("another running process has this node's identity (its boot counter is {})", theirs.counter),
                 "two processes run on copies of one data folder: stop one and start it with --new-identity",
             )),
             News::JumpPast(counter) => jump_past(&node, counter),
@@ -182,7 +182,7 @@ fn keep_path(
                 // Ahead of need: the round trip is known before the first fetch is priced.
                 let addresses = node.roster.addresses(&member);
                 if let Err(error) = node.transfer.warm(member, &addresses).await {
-                    tracing::debug!(peer = %member.short(), %error, "no path yet");
+                    tracing::debug!(peer = %member.short(), %error, "no connection to the peer yet");
                 }
             });
         }
@@ -202,7 +202,7 @@ async fn remember(node: &Arc<Node>, member: &protocol::id::NodeId) {
 fn jump_past(node: &Arc<Node>, counter: u64) {
     let fault = match node.records.raise_incarnation(counter) {
         Ok(()) => Fault::begin_again(format!(
-            "this node has lived before (boot {counter}): its data folder is an older copy"
+            "this node's data folder is an older copy: the cluster has already seen boot {counter}"
         )),
         Err(error) => Fault::new(error, "check the disk of the data folder"),
     };
@@ -243,7 +243,7 @@ async fn watch_wall_clock(node: Arc<Node>) {
         let mut membership = node.membership();
         if membership.renew(now) {
             if let Err(error) = put(&node.records, "cluster", b"self", &membership) {
-                tracing::warn!(%error, "the renewed certificate could not be kept");
+                tracing::warn!(%error, "the renewed certificate could not be saved");
                 continue;
             }
             node.transfer.set_hello(node.hello(&membership));

@@ -89,7 +89,7 @@ struct Device {
 pub struct SimDisk(Arc<Mutex<Device>>);
 
 fn gone() -> DiskError {
-    DiskError::Io("the machine is gone".to_owned())
+    DiskError::Io("the simulated machine has crashed".to_owned())
 }
 
 impl SimDisk {

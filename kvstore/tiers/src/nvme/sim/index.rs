@@ -57,7 +57,7 @@ fn apply(map: &mut BTreeMap<Vec<u8>, Vec<u8>>, batch: &Batch) {
 }
 
 fn gone() -> DiskError {
-    DiskError::Io("the machine is gone".to_owned())
+    DiskError::Io("the simulated machine has crashed".to_owned())
 }
 
 impl SimIndex {

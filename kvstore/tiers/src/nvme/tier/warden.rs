@@ -54,7 +54,7 @@ impl<M: Medium> Shared<M> {
         let stuck = desk.running.values().any(|since| now.since(*since) > self.config.stuck);
         nvme.failing().or_else(|| {
             let seconds = self.config.stuck.as_ms() / 1000.0;
-            stuck.then(|| format!("an operation has not come back for {seconds} s"))
+            stuck.then(|| format!("a disk operation has not completed after {seconds} s"))
         })
     }
 }

@@ -28,10 +28,10 @@ fn check(change: impl FnOnce(&mut Runs), expected: &[&str]) {
 #[test]
 fn every_deviation_is_named() {
     check(|_| (), &[]);
-    check(|runs| runs.peer.token_ids[2] = 4, &["the peer run gave other tokens"]);
+    check(|runs| runs.peer.token_ids[2] = 4, &["the peer run returned different tokens"]);
     check(
         |runs| runs.again.token_ids.clear(),
-        &["second cold run returned no", "gave other tokens"],
+        &["second cold run returned no", "returned different tokens"],
     );
     check(|runs| runs.cold.cached.gpu = 16, &["the cold run found 16"]);
     check(|runs| runs.again.cached.peer = 16, &["the second cold run found 16"]);
