@@ -79,9 +79,6 @@ pub enum In {
     },
     /// The wall clock, a few times a minute; only certificates look at it.
     WallClock(UnixTime),
-    /// Answer to [`Out::JumpPast`]: this node lives on under a new, durable incarnation. Everything
-    /// it holds is told again.
-    Reborn(Incarnation),
     /// Say goodbye; the machine does nothing after it.
     Leave,
 }
@@ -165,7 +162,7 @@ pub enum Out {
         theirs: Incarnation,
     },
     /// This identity has lived with this counter before (an old disk came back): write a higher one
-    /// to disk and answer with [`In::Reborn`].
+    /// to disk and restart.
     JumpPast(u64),
 }
 

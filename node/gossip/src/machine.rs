@@ -14,7 +14,7 @@ use crate::twin::Echoes;
 use protocol::event::{
     BlockEvent, Contact, EngineReport, Heartbeat, MemberState, MemberView, Suspicion,
 };
-use protocol::id::{Incarnation, NodeId};
+use protocol::id::NodeId;
 use protocol::machine::Machine;
 use protocol::time::{Span, Time};
 use protocol::trust::{MemberCert, UnixTime};
@@ -241,21 +241,6 @@ impl Gossip {
         }
     }
 
-    fn reborn(&mut self, now: Time, incarnation: Incarnation, out: &mut Vec<Out>) {
-        let old = self.own.incarnation();
-        if incarnation <= old {
-            return;
-        }
-        self.own.reborn(incarnation);
-        self.config.incarnation = incarnation;
-        self.beat = 0;
-        out.push(Out::Forget { node: self.node, incarnation: old });
-        out.push(Out::Member(Box::new(self.own_view())));
-        self.greet_all(now, out);
-        self.flush(out);
-        self.publish_heartbeat(now, out);
-    }
-
     fn take(&mut self, now: Time, input: In, out: &mut Vec<Out>) {
         match input {
             In::Event(event) => self.event(now, &event),
@@ -283,7 +268,6 @@ impl Gossip {
                 self.diverged(now, (origin, incarnation), seq, &buckets);
             }
             In::WallClock(wall) => self.wall_clock(now, wall, out),
-            In::Reborn(incarnation) => self.reborn(now, incarnation, out),
             In::Leave => {
                 self.flush(out);
                 self.leave(out);

@@ -211,27 +211,6 @@ impl OwnLog {
             runs,
         }
     }
-
-    /// Starts a new life that holds the same: all of it waits to be told from batch 1 on.
-    pub(crate) fn reborn(&mut self, incarnation: Incarnation) {
-        let held: Vec<(Key, Held)> = {
-            let mut all: Vec<(Key, Held)> = std::mem::take(&mut self.held).into_iter().collect();
-            all.sort_unstable_by_key(|(_, held)| held.order);
-            all
-        };
-        self.incarnation = incarnation;
-        self.digest = SetDigest::default();
-        self.buckets = BucketDigests::default();
-        self.runs = Runs::default();
-        self.full.clear();
-        self.head = Seq(0);
-        self.head_link = [0; 32];
-        self.head_digest = SetDigest::default();
-        self.ring.clear();
-        for ((holder, storage, prefix), Held { tokens, .. }) in held {
-            self.event(&BlockEvent::Stored { prefix, tokens, storage, holder });
-        }
-    }
 }
 
 #[cfg(test)]

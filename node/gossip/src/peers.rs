@@ -233,15 +233,6 @@ impl Gossip {
         }
     }
 
-    /// A new life of this node: every peer must hear of it on the stream it has.
-    pub(crate) fn greet_all(&mut self, now: Time, out: &mut Vec<Out>) {
-        let up: Vec<NodeId> =
-            self.members.iter().filter(|(_, m)| m.line.up).map(|(node, _)| *node).collect();
-        for node in up {
-            self.say_hello(now, node, out);
-        }
-    }
-
     pub(crate) fn leave(&mut self, out: &mut Vec<Out>) {
         let frame = Direct::Goodbye { incarnation: self.own.incarnation() };
         for (node, _) in self.members.iter().filter(|(_, member)| member.line.up) {

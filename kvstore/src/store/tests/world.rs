@@ -215,7 +215,6 @@ impl World {
                     seq.blocks.push(Blk::Todo);
                 }
             }
-            EngineOp::Abort { .. } => panic!("the store aborts nothing"),
         }
     }
 

@@ -110,21 +110,6 @@ fn many_changes_make_several_batches_each_with_its_own_digest() {
     }
 }
 
-#[test]
-fn a_new_life_tells_everything_again_from_one() {
-    let mut own = log();
-    (1..=20u32).for_each(|n| {
-        own.event(&stored(n.into(), n * 64));
-    });
-    let before = own.flush()[0].digest;
-    own.event(&stored(21, 21 * 64));
-    own.reborn(Incarnation { counter: 5, nonce: 1 });
-    let [batch] = <[EventBatch; 1]>::try_from(own.flush()).unwrap();
-    assert_eq!((batch.seq, batch.previous, batch.incarnation.counter), (Seq(1), [0; 32], 5));
-    assert_eq!(batch.digest.count, before.count + 1);
-    assert_eq!(runs(&batch).len(), 1, "told in the order of arrival, so still one chain");
-}
-
 proptest! {
     #[test]
     fn digest_and_cut_are_of_the_set_that_the_batches_give(

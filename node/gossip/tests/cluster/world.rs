@@ -391,11 +391,11 @@ impl World {
                     self.nodes[n].said.push((self.now, Out::Dial { node, contact }));
                 }
                 Out::JumpPast(counter) => {
-                    let incarnation =
-                        Incarnation { counter: counter + 1, nonce: self.rng.next_u64() };
-                    self.nodes[n].incarnation = incarnation;
                     self.nodes[n].said.push((self.now, Out::JumpPast(counter)));
-                    self.input(n, In::Reborn(incarnation));
+                    // Like the real node, restart with a higher counter.
+                    self.kill(n, true);
+                    self.restart(n, counter + 1);
+                    return;
                 }
                 other => self.nodes[n].said.push((self.now, other)),
             }
