@@ -46,7 +46,7 @@ async fn fails(fault: fn(&Faults) -> &AtomicBool, why: &str) {
 
 #[tokio::test]
 async fn other_tokens_after_a_fetch_fail() {
-    fails(|faults| &faults.wrong_after_fetch, "the peer run gave other tokens").await;
+    fails(|faults| &faults.wrong_after_fetch, "the peer run returned different tokens").await;
 }
 
 #[tokio::test]

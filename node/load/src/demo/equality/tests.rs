@@ -39,5 +39,5 @@ fn every_deviation_is_named() {
     check(|runs| runs.cached = outcome(0, 96), &["the cached run found only 0"]);
     check(|runs| runs.peer = outcome(96, 0), &["nothing was fetched"]);
     let cut = || Some(CallError::BrokenOff("cut".into()));
-    check(|runs| runs.peer.error = cut(), &["prompt 1, peer run: the stream broke off"]);
+    check(|runs| runs.peer.error = cut(), &["prompt 1, peer run: the stream was interrupted"]);
 }
