@@ -154,10 +154,10 @@ pub enum Kept {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StateError {
     /// Too few owners answered in time: it may exist or not.
-    #[error("the record's owners do not answer")]
+    #[error("the nodes that own the record do not respond")]
     Unavailable,
     /// No node could keep it: disks fail or are full.
-    #[error("no node could keep the record")]
+    #[error("no node could store the record")]
     NotKept,
     /// The value is longer than [`VALUE_MAX`].
     #[error("a record of {0} bytes is over the limit of {VALUE_MAX}")]
@@ -166,7 +166,7 @@ pub enum StateError {
     #[error("too many records are being read and written")]
     Busy,
     /// The node goes down.
-    #[error("the node stops")]
+    #[error("the node is shutting down")]
     Stopped,
 }
 

@@ -28,7 +28,7 @@ pub enum WireError {
     #[error("malformed frame: {0}")]
     Malformed(String),
     /// Bytes follow the value.
-    #[error("frame has {0} bytes too many")]
+    #[error("frame has {0} trailing bytes")]
     Trailing(usize),
     /// The value cannot be encoded.
     #[error("value cannot be encoded: {0}")]

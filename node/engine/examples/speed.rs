@@ -112,7 +112,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut ends = streams.into_iter().map(wait);
     let started = ends.next().map_or_else(Moment::now, |(started, _)| started);
     let ended = ends.last().map_or_else(Moment::now, |(_, ended)| ended);
-    println!("8 together: decode {}", started.rate(ended, 8 * 95));
+    println!("batch of 8: decode {}", started.rate(ended, 8 * 95));
     drop(engine);
-    events.join().map_err(|_| "the events' reader panicked".into())
+    events.join().map_err(|_| "the event reader thread panicked".into())
 }

@@ -94,7 +94,7 @@ fn with_mask(mut guide: Box<Guide>) -> Result<State, GrammarError> {
 
 /// Sets what the work comes to. A sequence must not wait for work that panicked.
 fn work(state: &Mutex<State>, work: impl FnOnce() -> Result<State, GrammarError>) {
-    let panicked = |_| Err(GrammarError::Lost("its grammar failed unexpectedly".into()));
+    let panicked = |_| Err(GrammarError::Lost("the grammar matcher failed unexpectedly".into()));
     let done = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked);
     *state.lock().unwrap_or_else(PoisonError::into_inner) = done.unwrap_or_else(State::Failed);
 }

@@ -240,7 +240,7 @@ impl Worker {
             self.inbox.job_left();
         }
         for sequence in running.into_iter().chain(waiting) {
-            tracing::debug!(request = %sequence.request, "the reader left");
+            tracing::debug!(request = %sequence.request, "cancelled: the stream was closed");
             self.early.ended(sequence.lease);
             drop(sequence);
             self.schedule.room_comes(Instant::now());

@@ -80,7 +80,7 @@ impl Ahead {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else { return };
         tokio::spawn(async move {
             if tokio::time::timeout(WITHIN, self.prefill()).await.is_err() {
-                tracing::debug!("a speculative prefill took too long");
+                tracing::debug!("a speculative prefill timed out");
             }
             drop(permit);
         });

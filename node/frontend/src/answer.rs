@@ -29,8 +29,8 @@ pub(crate) enum Next {
 }
 
 /// Who served has gone without a word: where an answer is not taken nobody can be told.
-const BROKEN: &str = "the answer broke off before its end: its reader took nothing of it for too long, \
-                      or the engine failed";
+const BROKEN: &str = "the response ended early: the client stopped reading for too long, or the \
+                      engine failed; retry the request";
 
 /// What is to be told or taken down beside the answer.
 pub(crate) struct Untold {

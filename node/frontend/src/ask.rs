@@ -95,9 +95,10 @@ impl ToolChoice {
         match mode {
             "auto" => Ok(Self::Auto),
             "required" => Ok(Self::Required),
-            other => {
-                Err(ApiError::field(at, format_args!("`{other}` is not a mode (auto, required)")))
-            }
+            other => Err(ApiError::field(
+                at,
+                format_args!("`{other}` is not a valid mode; use auto or required"),
+            )),
         }
     }
 
@@ -106,7 +107,7 @@ impl ToolChoice {
         let known = |name: &str| tools.iter().any(|tool| tool["function"]["name"] == name);
         match &self {
             Self::Required if tools.is_empty() => {
-                Err(ApiError::field(at, "a call is demanded, but no tools are given"))
+                Err(ApiError::field(at, "a tool call is required, but `tools` is empty"))
             }
             Self::Named(name) if !known(name) => {
                 Err(ApiError::field(at, format_args!("no tool is named `{name}`")))

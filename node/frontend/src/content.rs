@@ -76,11 +76,12 @@ impl CacheControl {
             Some(seconds @ USUAL..=MOST) => (Span::secs(seconds), Verdict::Accepted),
             Some(seconds) => {
                 let kept = seconds.clamp(USUAL, MOST);
-                let why = format!("{seconds} s become {kept} s, the nearest that is possible");
+                let why = format!("the ttl of {seconds} s is out of range; using {kept} s");
                 (Span::secs(kept), Verdict::Clipped(why))
             }
             None => {
-                let why = "the ttl cannot be read; it is \"5m\", \"1h\" or seconds: 300 s are used";
+                let why =
+                    "invalid ttl: expected \"5m\", \"1h\" or a number of seconds; using 300 s";
                 (Span::secs(USUAL), Verdict::Clipped(why.into()))
             }
         }
@@ -183,7 +184,7 @@ impl Block {
             )),
             other => Err(ApiError::field(
                 &format!("{at}.type"),
-                format_args!("content of type `{other}` cannot stand here"),
+                format_args!("content of type `{other}` is not allowed here"),
             )),
         }
     }

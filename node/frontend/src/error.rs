@@ -69,7 +69,7 @@ pub(crate) struct ApiError {
 const PROMPT: &str = "messages";
 
 /// What a client is told whose node was killed, restarted or left.
-const LOST: &str = "the node that served this went away (lost, restarted or leaving); try again";
+const LOST: &str = "the node serving this request was lost, has restarted or is leaving; try again";
 
 impl ApiError {
     pub(crate) fn new(kind: Kind, message: impl Into<String>) -> Self {
@@ -112,12 +112,12 @@ impl ApiError {
     pub(crate) fn awaited(asked: &str, served: &[String]) -> Self {
         let served = if served.is_empty() { "none".to_owned() } else { served.join(", ") };
         let asked = match asked {
-            "" => "which model is meant".to_owned(),
+            "" => "the default model".to_owned(),
             named => format!("the model `{named}`"),
         };
         let message = format!(
-            "{asked} is not known here yet (known models: {served}): this node is still hearing what others serve, \
-             or fetching its tokenizer; retry in a second"
+            "{asked} is not known here yet (known models: {served}): this node is still \
+             discovering its peers' models or fetching the tokenizer; retry in a second"
         );
         Self { retry_after: Some(1), ..Self::new(Kind::NoTarget, message) }
     }

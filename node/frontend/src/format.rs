@@ -134,7 +134,7 @@ pub struct UnknownFormat(String);
 impl fmt::Display for UnknownFormat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = Format::NAMED.map(|(name, _)| name).join(", ");
-        write!(f, "unknown answer format {:?}: there are {names}", self.0)
+        write!(f, "unknown answer format {:?}; use one of {names}", self.0)
     }
 }
 

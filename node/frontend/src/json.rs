@@ -13,8 +13,8 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
         let count = values::count(body);
         if count.outside > VALUES_MAX || count.in_texts > IN_TEXTS_MAX {
             let why = format!(
-                "the request body holds more than {VALUES_MAX} JSON values, or more than \
-                 {IN_TEXTS_MAX} commas and brackets in its texts"
+                "the request body has more than {VALUES_MAX} JSON values, or more than \
+                 {IN_TEXTS_MAX} commas and brackets in its strings; send a smaller request"
             );
             return Err(ApiError::invalid(why));
         }
@@ -63,7 +63,7 @@ fn plain(text: &str) -> String {
         return text.to_owned();
     };
     let expected = match expected {
-        "i8" | "i16" | "i32" | "i64" | "u8" | "u16" | "u32" | "u64" | "usize" => "a whole number",
+        "i8" | "i16" | "i32" | "i64" | "u8" | "u16" | "u32" | "u64" | "usize" => "an integer",
         "f32" | "f64" => "a number",
         "a boolean" => "true or false",
         "a sequence" => "a list",
@@ -93,7 +93,7 @@ fn describe(path: &str, error: &serde_json::Error) -> ApiError {
     let text = plain(text.split(" at line ").next().unwrap_or_default());
     if text == "recursion limit exceeded" {
         let path: Vec<&str> = path.split('.').take(DEEP_PARTS).collect();
-        let why = format_args!("JSON may be nested {DEPTH_MAX} levels deep").to_string();
+        let why = format_args!("JSON may be nested at most {DEPTH_MAX} levels deep").to_string();
         return located(&path.join("."), why);
     }
     match error.classify() {
@@ -119,7 +119,7 @@ fn located(path: &str, why: String) -> ApiError {
 fn of_a_field(text: &str) -> Option<(&str, &'static str)> {
     let named = |start| text.strip_prefix(start)?.strip_suffix('`');
     let missing = named("missing field `").map(|field| (field, "missing field"));
-    missing.or_else(|| named("duplicate field `").map(|field| (field, "is there twice")))
+    missing.or_else(|| named("duplicate field `").map(|field| (field, "duplicate field")))
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ impl Keeper {
     pub(crate) async fn keep(&self, record: Record) -> Standing {
         let keeper = self.clone();
         let keeping = tokio::spawn(async move { keeper.keep_whole(record).await });
-        keeping.await.unwrap_or_else(|_| Standing::Not("keeping the response failed".into()))
+        keeping.await.unwrap_or_else(|_| Standing::Not("storing the response failed".into()))
     }
 
     /// The first part is written last: a response is there as a whole or not at all.
@@ -141,12 +141,15 @@ impl Keeper {
             (plain.len(), seal.seal(&pack(&plain)), Weighed::of(record))
         });
         let Ok((bytes, sealed, weighed)) = packed.await else {
-            return Standing::Not("packing the response failed".into());
+            return Standing::Not("compressing the response failed".into());
         };
         let parts = sealed.chunks(PART).count();
         if bytes > PLAIN_MAX || parts > PARTS_MAX {
             let most = [PLAIN_MAX >> 20, (PART * PARTS_MAX) >> 20];
-            return Standing::Not(format!("it takes over {} MiB, {} packed", most[0], most[1]));
+            return Standing::Not(format!(
+                "the response exceeds {} MiB, or {} MiB compressed",
+                most[0], most[1]
+            ));
         }
         let mut standing = Standing::Safe;
         for (part, bytes) in sealed.chunks(PART).enumerate().rev() {
@@ -221,7 +224,10 @@ impl Keeper {
             }
             Err(Unread::Large) => Err(room.exceeded(field)),
             Ok(_) | Err(Unread::Damaged) => {
-                tracing::warn!(response = id, "a kept response cannot be read and counts as lost");
+                tracing::warn!(
+                    response = id,
+                    "a stored response cannot be read and is treated as lost"
+                );
                 Ok(None)
             }
         }
@@ -272,7 +278,7 @@ impl Keeper {
         }
         limits::at_most(
             INPUT,
-            "responses with items that are named",
+            "responses with referenced items",
             wanted.referenced.len(),
             REFERENCED_MAX,
         )?;
@@ -332,7 +338,8 @@ async fn copied(
 async fn apart<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let failed = |_| ApiError::new(Kind::Failed, "a kept response could not be worked on");
+    let failed =
+        |_| ApiError::new(Kind::Failed, "processing a stored response failed unexpectedly");
     tokio::task::spawn_blocking(work).await.map_err(failed)
 }
 
@@ -347,7 +354,7 @@ impl Record {
 }
 
 fn unavailable(Unkept(why): Unkept) -> ApiError {
-    let message = format!("kept responses cannot be reached now: {why}");
+    let message = format!("stored responses are temporarily unavailable: {why}");
     ApiError { retry_after: Some(1), ..ApiError::new(Kind::NoTarget, message) }
 }
 

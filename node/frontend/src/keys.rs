@@ -48,15 +48,19 @@ impl std::fmt::Display for KeyError {
         match self {
             Self::Name(name) => write!(
                 f,
-                "`{name}` is no name of a tenant: 1 to {NAME_MAX} letters, digits, `-`, `_`, `.`"
+                "`{name}` is not a valid tenant name: use 1 to {NAME_MAX} letters, digits, `-`, \
+                 `_`, `.`"
             ),
-            Self::Twice(name) => write!(f, "there are two tenants `{name}`"),
+            Self::Twice(name) => write!(f, "the tenant `{name}` is defined twice"),
             Self::NoKey(name) => write!(f, "the tenant `{name}` has no key"),
             Self::BadKey(name) => write!(
                 f,
-                "a key of the tenant `{name}` is not {KEY_MIN} or more visible ASCII characters"
+                "each key of the tenant `{name}` must be {KEY_MIN} or more visible ASCII \
+                 characters"
             ),
-            Self::SharedKey(name) => write!(f, "a key of the tenant `{name}` is there twice"),
+            Self::SharedKey(name) => {
+                write!(f, "a key of the tenant `{name}` is listed twice; keys must be unique")
+            }
         }
     }
 }
@@ -157,7 +161,7 @@ impl Keys {
         }
         let message = match given.is_empty() {
             true => "an API key is needed: send it as `Authorization: Bearer KEY` or `x-api-key`",
-            false => "the API key is not known here",
+            false => "the API key is not valid; check it or ask the operator for one",
         };
         Err(ApiError::new(Kind::Unauthorised, message))
     }

@@ -73,7 +73,7 @@ impl ToolNames {
     pub(crate) fn once(&mut self, name: &str, key: &str, at: &str) -> Result<(), ApiError> {
         match self.seen.insert(key.to_owned()) {
             true => Ok(()),
-            false => Err(ApiError::field(at, format_args!("another tool is named `{name}` too"))),
+            false => Err(ApiError::field(at, format_args!("the tool name `{name}` is used twice"))),
         }
     }
 }

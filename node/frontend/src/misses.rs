@@ -194,13 +194,13 @@ impl Miss {
     /// In one sentence.
     fn verdict(&self) -> String {
         let Some(found) = self.found.get() else {
-            return "It has not been served yet.".into();
+            return "The request has not been served yet.".into();
         };
         let cached = found.sources.cached() as usize;
         let Some(compared) = &self.compared else {
             let why = match &self.session {
-                Some(_) => "It is the first of its session that came through this node",
-                None => "It names no session (header x-dynamo-session-id)",
+                Some(_) => "The request is the first of its session on this node",
+                None => "The request has no session id (header x-dynamo-session-id)",
             };
             return format!(
                 "{why}, so there is nothing to compare it with; {cached} tokens were cached."
@@ -210,20 +210,21 @@ impl Miss {
         // The last granule is computed anyway where the prompt ends with it.
         if cached + GRANULE < shared {
             return format!(
-                "{shared} tokens begin like request {}, but only {cached} were cached for {}: the \
-                 others were evicted, or that node did not know yet who holds them.",
+                "The prompt shares a prefix of {shared} tokens with request {}, but only \
+                 {cached} were cached for {}: the other blocks were evicted, or that node did \
+                 not know yet which peer holds them.",
                 compared.with, found.serving_node,
             );
         }
         match &compared.parting {
             None => format!(
-                "No miss: it goes on from request {}, and {cached} tokens were cached.",
+                "No miss: the prompt continues request {}, and {cached} tokens were cached.",
                 compared.with
             ),
             Some(_) => format!(
-                "It parts from request {} within the {GRANULE} tokens from {shared} on: from there on \
-                 everything had to be computed (of {} tokens that were shared until then {cached} were \
-                 cached).",
+                "The prompt diverges from request {} within the {GRANULE} tokens starting at \
+                 position {shared}, so everything from there needed prefill. Of the {} tokens in \
+                 the shared prefix, {cached} were cached.",
                 compared.with, shared,
             ),
         }

@@ -102,7 +102,7 @@ fn check_key(at: &str, key: &str, known: &[&str]) -> Result<(), ApiError> {
         .iter()
         .max_by(|a, b| strsim::jaro_winkler(a, key).total_cmp(&strsim::jaro_winkler(b, key)));
     let nearest = nearest.copied().unwrap_or_default();
-    Err(ApiError::field(at, format_args!("`{key}` is not known; did you mean `{nearest}`?")))
+    Err(ApiError::field(at, format_args!("unknown field `{key}`; did you mean `{nearest}`?")))
 }
 
 /// Refuses all but objects: a list would be taken for the fields in order.
@@ -140,7 +140,10 @@ impl NvExt {
                 "target" => {
                     let node: String = json::typed(&at, value)?;
                     read.target = Some(NodeId::parse(&node).ok_or_else(|| {
-                        ApiError::field(&at, "a node id is 64 hexadecimal digits (see status)")
+                        ApiError::field(
+                            &at,
+                            "a node id must be 64 hexadecimal digits (see `dynamo-node status`)",
+                        )
                     })?);
                 }
                 "retention" => {

@@ -88,7 +88,8 @@ impl Pairs {
         if let Some(id) = &id {
             let before = self.by_id.insert(id.clone(), self.calls.len());
             if before.is_some_and(|before| before >= self.turn) {
-                let why = format_args!("`{id}` is the id of another call of this turn").to_string();
+                let why =
+                    format_args!("the tool call id `{id}` is used twice in this turn").to_string();
                 return Err(ApiError::field(at, why));
             }
         }
@@ -112,11 +113,11 @@ impl Pairs {
                 let call = self.by_id.get(id).copied().ok_or_else(|| {
                     ApiError::field(
                         at,
-                        format_args!("no call before this result has the id `{id}`"),
+                        format_args!("no tool call before this result has the id `{id}`"),
                     )
                 })?;
                 if self.calls.get(call).is_some_and(|call| call.answered) {
-                    let why = format_args!("the call `{id}` has a result already").to_string();
+                    let why = format_args!("the tool call `{id}` already has a result").to_string();
                     return Err(ApiError::field(at, why));
                 }
                 call

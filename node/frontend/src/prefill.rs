@@ -38,15 +38,17 @@ pub(crate) fn at(messages: &[Message], last: usize) -> Option<String> {
 pub(crate) fn checked(ask: &Ask) -> Result<(), ApiError> {
     let (Some(at), Some(text)) = (&ask.continues, last_text(&ask.messages)) else { return Ok(()) };
     if text.ends_with(char::is_whitespace) {
-        let why = "the answer that is gone on with must not end with white space";
+        let why = "the final assistant message must not end with whitespace";
         return Err(ApiError::field(at, why));
     }
     if let Some(format) = &ask.format {
-        let why = "an answer that the client has begun cannot be held to a form";
+        let why = "an output format cannot be enforced when continuing an assistant message; \
+                   remove the format or end with a user message";
         return Err(ApiError::field(&format.at, why));
     }
     if matches!(ask.tool_choice, ToolChoice::Required | ToolChoice::Named(_)) {
-        let why = "no call can be demanded of an answer that the client has begun";
+        let why = "a tool call cannot be required when continuing an assistant message; set \
+             `tool_choice` to auto or end with a user message";
         return Err(ApiError::field("tool_choice", why));
     }
     Ok(())
@@ -85,8 +87,8 @@ pub(crate) fn cut(mut text: String, messages: &[Message]) -> Result<String, ApiE
     let whole = |end: &usize| text.get(..*end).is_some_and(|text| text.ends_with(begun));
     let end = end.filter(|end| !begun.is_empty() && whole(end)).ok_or_else(|| {
         ApiError::prompt(
-            "the model's chat template changes the last message: an answer cannot be gone on with; \
-             end with a user's message",
+            "the model's chat template changes the final assistant message, so it cannot be \
+             continued; end with a user message",
         )
     })?;
     text.truncate(end);

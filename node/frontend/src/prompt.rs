@@ -74,7 +74,9 @@ pub(crate) fn tokens(
     const MOST: usize = 16 << 20;
     let bounded = |text: &str| match text.len() {
         0..=MOST => Ok(()),
-        more => Err(ApiError::prompt(format!("{more} bytes of prompt are more than are counted"))),
+        more => Err(ApiError::prompt(format!(
+            "a prompt of {more} bytes is too large to tokenize; shorten it"
+        ))),
     };
     let read = read(ask, served, key, cache, client, bounded, |_| Ok(()))?;
     Ok(read.tokenised.tokens.clone())
@@ -111,7 +113,8 @@ fn read(
             let tokens = raw.tokens(tokenizer, true);
             let unknown = |token: &&Token| token.0 as usize >= tokenizer.vocab_size();
             if let Some(token) = tokens.iter().find(unknown) {
-                let why = format_args!("there is no token {} in this model", token.0).to_string();
+                let why =
+                    format_args!("token {} is not in this model's vocabulary", token.0).to_string();
                 return Err(ApiError::field("prompt", why));
             }
             if tokens.is_empty() {

@@ -123,8 +123,8 @@ impl Echo {
         let most = HIDDEN_MAX.saturating_add(shown.saturating_mul(KEPT_TIMES));
         if kept > most {
             self.unkept = Some(format!(
-                "the request takes {kept} bytes of memory, and at most {most} are kept where the \
-                 prompt shows so little of it"
+                "storing the request needs {kept} bytes of memory, but the limit for a prompt of \
+                 this length is {most}"
             ));
             self.keep = None;
             self.fields.insert("store".into(), false.into());

@@ -130,7 +130,8 @@ pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axu
 
 /// The answer where a handler panicked.
 fn panicked(_: Box<dyn std::any::Any + Send>) -> Response {
-    let error = ApiError::new(Kind::Failed, "a defect of this node was met; please report it");
+    let error =
+        ApiError::new(Kind::Failed, "internal error in this node; please report it as a bug");
     error.response(Dialect::OpenAi, "")
 }
 
@@ -167,7 +168,7 @@ fn dialect_of(uri: &Uri, headers: &HeaderMap) -> Dialect {
 }
 
 async fn no_path(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {
-    let error = ApiError::new(Kind::NoPath, format!("there is nothing at {}", uri.path()));
+    let error = ApiError::new(Kind::NoPath, format!("there is no endpoint at {}", uri.path()));
     let id = app.request();
     finish(&id, error.response(dialect_of(&uri, &headers), &id.to_string()))
 }
@@ -371,10 +372,10 @@ impl App {
             return Ok(());
         }
         let at = constraint::field(&ready.ask).to_owned();
-        let slow = ApiError::field(&at, "takes too long to compile");
+        let slow = ApiError::field(&at, "schema compilation timed out; simplify the schema");
         let busy = || ApiError {
             retry_after: Some(COMPILE_MAX.as_secs()),
-            ..ApiError::new(Kind::Busy, "too many schemas are being compiled")
+            ..ApiError::new(Kind::Busy, "too many schemas are being compiled; retry later")
         };
         let place = self.compiling.clone().acquire_owned();
         let place = tokio::time::timeout(COMPILE_MAX, place).await;

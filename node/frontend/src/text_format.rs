@@ -59,7 +59,7 @@ pub(crate) fn read(
         }
         (other, _) => Err(ApiError::field(
             &format!("{at}.type"),
-            format_args!("`{other}` is not a format (text, json_object, json_schema)"),
+            format_args!("`{other}` is not a valid format; use text, json_object or json_schema"),
         )),
     }
 }

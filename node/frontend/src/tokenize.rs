@@ -44,7 +44,7 @@ pub(crate) fn read(body: &[u8]) -> Result<ToTokens, ApiError> {
             ..Ask::default()
         },
         (None, false) => {
-            return Err(ApiError::field("prompt", "missing field (or `messages`)"));
+            return Err(ApiError::field("prompt", "either `prompt` or `messages` is required"));
         }
     };
     let history_only = !request.add_generation_prompt.unwrap_or(true);
@@ -102,7 +102,10 @@ pub(crate) fn read_tokens(body: &[u8]) -> Result<(Option<String>, Vec<Token>), A
 pub(crate) fn text(tokens: &[Token], tokenizer: &Tokenizer) -> Result<String, ApiError> {
     let unknown = |token: &Token| token.0 as usize >= tokenizer.vocab_size();
     if let Some(at) = tokens.iter().position(unknown) {
-        return Err(ApiError::field(&format!("tokens[{at}]"), "there is no such token"));
+        return Err(ApiError::field(
+            &format!("tokens[{at}]"),
+            "the token is not in this model's vocabulary",
+        ));
     }
     let mut text = String::new();
     for run in tokens.chunk_by(|a, b| tokenizer.is_special(*a) == tokenizer.is_special(*b)) {

@@ -79,10 +79,10 @@ impl Config {
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum ConfigError {
     /// Block size not a multiple of the hash granule.
-    #[error("a block of {0} tokens: must be a multiple of {GRANULE}")]
+    #[error("the block size is {0} tokens, but must be a multiple of {GRANULE}")]
     BlockTokens(u32),
     /// Blocks too short to be recognised.
-    #[error("a block of {0} bytes: must have at least {min}", min = Pattern::BYTES_MIN)]
+    #[error("the block size is {0} bytes, but must be at least {min}", min = Pattern::BYTES_MIN)]
     BlockBytes(u64),
     /// A size too small to work.
     #[error("{what} is {size}: must be at least {least}")]

@@ -160,7 +160,7 @@ impl Engine {
         let lost = |slot: &&SlotRef| self.slots.pattern(**slot).is_none();
         if job.grant.slots.iter().take(ready).any(|slot| lost(&slot)) {
             self.stats.violations += 1;
-            return Err(Refusal::Failed("a block said to be ready is not in its slot".into()));
+            return Err(Refusal::Failed("a block reported as ready is not in its slot".into()));
         }
         Ok(())
     }
@@ -244,7 +244,7 @@ impl Engine {
     }
 
     fn restart(&mut self, out: &mut Vec<Out>) {
-        let reason = "the engine's process died and was started again";
+        let reason = "the engine process died and was restarted";
         self.step = None;
         self.reads.clear();
         self.writes.clear();

@@ -43,7 +43,7 @@ impl<'a> Fields<'a> {
         self.get(name)
             .map(|value| {
                 let size = value.as_u64().and_then(|n| usize::try_from(n).ok());
-                size.ok_or_else(|| self.wrong(name, value, "a whole number"))
+                size.ok_or_else(|| self.wrong(name, value, "an integer"))
             })
             .transpose()
     }

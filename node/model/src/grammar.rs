@@ -32,7 +32,7 @@ pub enum GrammarError {
     #[error("answers of this model cannot be constrained: {0}")]
     Vocabulary(String),
     /// An answer cannot go on: its grammar became too complex, or a token was not allowed.
-    #[error("the answer left its grammar: {0}")]
+    #[error("constrained decoding failed: {0}")]
     Lost(String),
 }
 
@@ -106,7 +106,7 @@ impl Grammars {
             Grammar { start: start.map_err(|error| GrammarError::Refused(words(&error)))? };
         self.probe(&grammar).map_err(|error| match error {
             GrammarError::Lost(why) if why == NOTHING => {
-                GrammarError::Refused("nothing conforms to it".into())
+                GrammarError::Refused("no output can satisfy it".into())
             }
             GrammarError::Lost(why) => GrammarError::Refused(why),
             error => error,

@@ -183,7 +183,7 @@ impl ChatTemplate {
         let rendered = template.render_captured_to(context, &mut text).map(|_| ());
         rendered.map_err(|e| match e.kind() {
             minijinja::ErrorKind::OutOfFuel => {
-                TemplateError::Failed("it takes more work than any conversation needs".into())
+                TemplateError::Failed("rendering exceeded the instruction limit".into())
             }
             _ => match python::raised(&e) {
                 Some(message) => TemplateError::Refused(message),

@@ -66,15 +66,15 @@ async fn handshake(
     match crypto.and_then(quic::server_crypto) {
         Ok(crypto) => config.crypto = crypto,
         Err(e) => {
-            tracing::error!("TLS for {from}: {e}");
+            tracing::error!("TLS setup for {from} failed: {e}");
             return incoming.refuse();
         }
     }
     let Ok(connecting) = incoming.accept_with(Arc::new(config)) else { return };
     let connection = match tokio::time::timeout(inner.limits.first_frame, connecting).await {
         Ok(Ok(connection)) => connection,
-        Ok(Err(e)) => return tracing::debug!("handshake with {from}: {e}"),
-        Err(_) => return tracing::debug!("handshake with {from}: not in time"),
+        Ok(Err(e)) => return tracing::debug!("handshake with {from} failed: {e}"),
+        Err(_) => return tracing::debug!("handshake with {from} timed out"),
     };
     drop(permit);
     let (Some(alpn), Some(peer)) = (alpn_of(&connection), tls::peer_of(&connection)) else {
@@ -98,7 +98,12 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
             inner.paths.readmit(&peer);
             inner.host.greeted(&hello);
         }
-        Err(e) => return tracing::info!("{peer:?} from {}: {e}", connection.remote_address()),
+        Err(e) => {
+            return tracing::info!(
+                "handshake with {peer:?} at {} failed: {e}",
+                connection.remote_address()
+            );
+        }
     }
     let most = match alpn {
         Alpn::Blocks | Alpn::Blobs => BLOCKS_STREAMS,
@@ -111,7 +116,7 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
             biased;
             accepted = connection.accept_bi() => match accepted {
                 Ok(stream) => stream,
-                Err(e) => return tracing::debug!("{peer:?}: {e}"),
+                Err(e) => return tracing::debug!("connection from {peer:?} ended: {e}"),
             },
             Some(_) = streams.join_next() => continue,
         };

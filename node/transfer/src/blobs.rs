@@ -92,7 +92,7 @@ pub(crate) async fn fetch(
 async fn in_time(receiving: impl Future<Output = Result<Bytes, String>>) -> Result<Bytes, String> {
     match tokio::time::timeout(WHOLE_WITHIN, receiving).await {
         Ok(blob) => blob,
-        Err(_) => Err(format!("not all had come after {} s", WHOLE_WITHIN.as_secs())),
+        Err(_) => Err(format!("the transfer timed out after {} s", WHOLE_WITHIN.as_secs())),
     }
 }
 
@@ -111,14 +111,16 @@ async fn content<S: Chunks>(
     idle: Duration,
 ) -> Result<Bytes, String> {
     let broke = |e: FrameError| e.to_string();
-    let stalled = |_| "nothing came for too long".to_owned();
+    let stalled = |_| "timed out waiting for data".to_owned();
     let mut reader = FrameReader::new(stream);
     let head = tokio::time::timeout(idle, reader.frame::<BlobHead>(FRAME_SHORT));
     let length = match head.await.map_err(stalled)?.map_err(broke)? {
         BlobHead::Present { length } if length <= BLOB_MAX => length as usize,
-        BlobHead::Present { length } => return Err(format!("{length} bytes are too many")),
-        BlobHead::Absent => return Err("it has no such bytes".into()),
-        BlobHead::Busy => return Err("it is busy".into()),
+        BlobHead::Present { length } => {
+            return Err(format!("{length} bytes is over the size limit"));
+        }
+        BlobHead::Absent => return Err("the peer does not have it".into()),
+        BlobHead::Busy => return Err("the peer is busy".into()),
     };
     let mut bytes = Vec::new();
     let mut content = blake3::Hasher::new();
@@ -132,7 +134,7 @@ async fn content<S: Chunks>(
         content.update(piece);
     }
     if *content.finalize().as_bytes() != digest.0 {
-        return Err("it sent other bytes than those named".into());
+        return Err("the data does not match its digest".into());
     }
     Ok(bytes.into())
 }

@@ -189,7 +189,7 @@ async fn probe_udp(inner: Arc<Inner>, node: NodeId, alpn: Alpn, addrs: Vec<Socke
     let cell = inner.connections.cell(node, alpn);
     let Ok(mut place) = cell.try_lock() else { return };
     if let Some(connection) = dial::dial_udp(&inner, node, alpn, &addrs).await {
-        tracing::info!("{node:?} is reached over QUIC again");
+        tracing::info!("{node:?} is reachable over QUIC again");
         inner.paths.reached(&node, Via::Quic, clock::now());
         *place = Some(connection);
     }
@@ -266,7 +266,7 @@ async fn connect(
     }
     if inner.paths.failures(&node) != failures {
         // Another caller has just waited for this peer in vain.
-        let reason = "it failed a moment ago".to_owned();
+        let reason = "another connection attempt has just failed".to_owned();
         return Err(TransferError::Unreachable { node, reason });
     }
     let pool = inner.connections.pool(&inner, node, alpn);
@@ -279,7 +279,7 @@ async fn connect(
         }
         Ok(Won::Tls(connection)) => {
             if inner.udp {
-                tracing::info!("{node:?} does not answer over UDP; reached over TLS-TCP");
+                tracing::info!("{node:?} does not answer over UDP; connected over TLS-TCP");
             }
             inner.paths.answered(&node, connection.rtt);
             inner.paths.reached(&node, Via::TlsTcp, clock::now());

@@ -42,7 +42,7 @@ pub enum TransferError {
         reason: String,
     },
     /// The peer was reached and did not give the bytes that were asked for.
-    #[error("{node:?} did not give the bytes asked for: {reason}")]
+    #[error("cannot fetch a blob from {node:?}: {reason}")]
     NoBlob {
         /// Who.
         node: NodeId,
@@ -58,7 +58,7 @@ pub enum TransferError {
         for_ms: u64,
     },
     /// The peer speaks another version or belongs to another cluster.
-    #[error("{node:?} cannot talk to us: {mismatch}")]
+    #[error("{node:?} is incompatible with this node: {mismatch}")]
     Mismatch {
         /// Who.
         node: NodeId,
@@ -66,7 +66,7 @@ pub enum TransferError {
         mismatch: Mismatch,
     },
     /// The peer's first words were wrong, or it did not like ours; names the field.
-    #[error("the first exchange with {node:?} failed: {reason}")]
+    #[error("the handshake with {node:?} failed: {reason}")]
     Hello {
         /// Who.
         node: NodeId,
@@ -103,8 +103,8 @@ pub enum JoinError {
     Refused(#[from] JoinRefusal),
     /// The answer does not come from a holder of the cluster's key: nothing of it was believed.
     #[error(
-        "the node at {addr} is not a member of the token's cluster ({what}); do not trust this \
-         address"
+        "the node at {addr} is not a member of the token's cluster (failed check: {what}); do \
+         not trust this address"
     )]
     FakeMember {
         /// Where.
@@ -113,7 +113,7 @@ pub enum JoinError {
         what: &'static str,
     },
     /// The member closed the connection or answered nonsense.
-    #[error("the node at {addr} broke off the join: {reason}")]
+    #[error("the node at {addr} aborted the join: {reason}")]
     Broken {
         /// Where.
         addr: SocketAddr,

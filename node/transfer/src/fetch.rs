@@ -180,13 +180,13 @@ impl Fetch<'_> {
 
     fn verify(&mut self, digest: Box<SignedDigest>, key: &BlockKey, bytes: &[u8]) -> Fetched {
         if !digest.covers(key, bytes) {
-            tracing::warn!("{:?} sent wrong bytes for a block", self.op.from);
+            tracing::warn!("{:?} sent a corrupt block", self.op.from);
             self.lied = true;
             return Fetched::Corrupt;
         }
         if !self.inner.host.is_member(&digest.producer) {
             // Not the sender's lie: it may not know yet that the producer has left.
-            tracing::info!("a block of {:?}, which is no member, is not used", digest.producer);
+            tracing::info!("discarded a block produced by non-member {:?}", digest.producer);
             return Fetched::Corrupt;
         }
         self.bytes += bytes.len() as u64;
@@ -207,9 +207,9 @@ impl Fetch<'_> {
         let silent = !self.heard && now.saturating_duration_since(begun) >= PATIENCE;
         match (&outcome, self.asked) {
             _ if lied => paths.sent_corrupt(node, now),
-            (Some(Err(Stop::Unreached(e))), _) => tracing::debug!("fetch: {e}"),
+            (Some(Err(Stop::Unreached(e))), _) => tracing::debug!("block fetch failed: {e}"),
             (Some(Err(Stop::Lost(e))), _) => {
-                tracing::info!("fetch from {node:?}: {e}");
+                tracing::info!("block fetch from {node:?} failed: {e}");
                 paths.failed(node, now);
             }
             (None, Some(_)) if silent => paths.failed(node, now),

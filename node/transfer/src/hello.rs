@@ -89,7 +89,7 @@ pub(crate) async fn as_quic_server(
     let heard = match accepting.await {
         Ok(Ok(halves)) => as_server(inner, &mut Stream::from(halves), node).await,
         Ok(Err(e)) => Err(lost(connection, node, e.to_string())),
-        Err(_) => Err(hello_error(node, "no Hello came in time")),
+        Err(_) => Err(hello_error(node, "timed out waiting for Hello")),
     };
     if let Err(e) = &heard {
         connection.close(CLOSE_HELLO, e.to_string().as_bytes());
@@ -110,7 +110,7 @@ pub(crate) async fn as_server(
     let hearing = reader.frame::<Hello>(HELLO_MAX);
     let theirs = tokio::time::timeout(inner.limits.first_frame, hearing)
         .await
-        .map_err(|_| hello_error(node, "no Hello came in time"))??;
+        .map_err(|_| hello_error(node, "timed out waiting for Hello"))??;
     let checked = check(inner, &ours, &theirs, node);
     if matches!(checked, Ok(()) | Err(TransferError::Mismatch { .. })) {
         // On a mismatch too: the client then names the differing field by itself.
@@ -133,7 +133,7 @@ fn check(inner: &Inner, ours: &Hello, theirs: &Hello, node: NodeId) -> Result<()
     } else if !cert.is_valid(&inner.issuer, ours.cluster, unix_now()) {
         let expired = cert.expires < unix_now();
         let reason = match expired {
-            true => "the membership certificate has run out (field `cert.expires`)",
+            true => "the membership certificate has expired (field `cert.expires`)",
             false => "the cluster's key did not sign the certificate (field `cert.signature`)",
         };
         Err(hello_error(node, reason))
@@ -152,7 +152,7 @@ fn lost(connection: &Connection, node: NodeId, otherwise: String) -> TransferErr
     match connection.close_reason() {
         Some(ApplicationClosed(close)) => TransferError::Hello {
             node,
-            reason: format!("the peer says: {}", String::from_utf8_lossy(&close.reason)),
+            reason: format!("the peer reported: {}", String::from_utf8_lossy(&close.reason)),
         },
         Some(ConnectionClosed(close)) => TransferError::Hello {
             node,

@@ -57,7 +57,7 @@ pub(crate) async fn admit(inner: &Inner, connection: &Connection, peer: NodeId) 
     };
     match answered {
         true => connection.close(CLOSE_DOWN, b""),
-        false => connection.close(CLOSE_MALFORMED, b"not a join request, or not in time"),
+        false => connection.close(CLOSE_MALFORMED, b"invalid join request, or timeout"),
     }
 }
 
@@ -122,9 +122,9 @@ async fn answer(
         Ok::<_, FrameError>(())
     };
     match tokio::time::timeout(step, answering).await {
-        Ok(Ok(())) => tracing::info!("answered a join of {peer:?} from {from}"),
-        Ok(Err(e)) => tracing::info!("a join of {peer:?} from {from} broke: {e}"),
-        Err(_) => tracing::info!("a join of {peer:?} from {from} took too long"),
+        Ok(Ok(())) => tracing::info!("answered the join request of {peer:?} from {from}"),
+        Ok(Err(e)) => tracing::info!("the join of {peer:?} from {from} failed: {e}"),
+        Err(_) => tracing::info!("the join of {peer:?} from {from} timed out"),
     }
     true
 }
@@ -177,7 +177,7 @@ pub async fn join_over(
     let socket = Arc::clone(&sockets.udp);
     let endpoint = Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))
         .map_err(|e| unreachable(e.to_string()))?;
-    let mut told = "no answer in time".to_owned();
+    let mut told = "timed out waiting for an answer".to_owned();
     let asking = async {
         let mut line = connect(&endpoint, &identity, sockets, addr, within, &mut told).await?;
         let answer = ask(&mut line, addr, token, keypair.node()).await?;

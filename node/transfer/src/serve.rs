@@ -40,7 +40,7 @@ pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, stream: &mut Stream
     let request = match read(inner, peer, send, recv).await {
         Ok(request) => request,
         Err(error) => {
-            tracing::debug!("request of {peer:?}: {error}");
+            tracing::debug!("cannot read a request from {peer:?}: {error}");
             send.reset(STREAM_MALFORMED);
             return;
         }
@@ -227,7 +227,7 @@ async fn forward(
             }
             Ok(None) => return End::Complete,
             Err(e) => {
-                tracing::debug!("a stream of answers broke: {e}");
+                tracing::debug!("a response stream failed: {e}");
                 return End::Cut;
             }
         }

@@ -47,7 +47,7 @@ impl Opened {
     fn new(stream: TlsStream<BoxPipe>) -> Result<Self, String> {
         let (_, session) = stream.get_ref();
         let chain = session.peer_certificates().and_then(|chain| chain.first());
-        let peer = chain.and_then(tls::node_of).ok_or("the peer shows no key")?;
+        let peer = chain.and_then(tls::node_of).ok_or("the peer presented no key")?;
         let alpn = session.alpn_protocol().and_then(Alpn::from_name);
         let exported = match &stream {
             TlsStream::Client(stream) => {
@@ -103,7 +103,7 @@ pub(crate) async fn run(inner: Arc<Inner>, mut down: watch::Receiver<bool>) {
                 }
             }
             Err(e) => {
-                tracing::warn!("no TCP connection can be accepted: {e}");
+                tracing::warn!("cannot accept a TCP connection: {e}");
                 tokio::time::sleep(ACCEPT_AGAIN).await;
             }
         }
@@ -119,18 +119,18 @@ async fn handshake(
 ) {
     let config = match inner.identity.server(&inner.host) {
         Ok(config) => Arc::new(config),
-        Err(e) => return tracing::error!("TLS for {from}: {e}"),
+        Err(e) => return tracing::error!("TLS setup for {from} failed: {e}"),
     };
     let accepting = TlsAcceptor::from(config).accept(pipe);
     let stream = match tokio::time::timeout(inner.limits.first_frame, accepting).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(e)) => return tracing::debug!("TLS handshake with {from}: {e}"),
-        Err(_) => return tracing::debug!("TLS handshake with {from}: not in time"),
+        Ok(Err(e)) => return tracing::debug!("TLS handshake with {from} failed: {e}"),
+        Err(_) => return tracing::debug!("TLS handshake with {from} timed out"),
     };
     drop(permit);
     let opened = match Opened::new(TlsStream::Server(stream)) {
         Ok(opened) => opened,
-        Err(e) => return tracing::debug!("TLS handshake with {from}: {e}"),
+        Err(e) => return tracing::debug!("TLS handshake with {from} failed: {e}"),
     };
     match opened.alpn {
         None => {}
@@ -148,7 +148,7 @@ async fn handshake(
 async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr) {
     let peer = opened.peer;
     let Some(_credit) = inner.tcp_credits.take(peer) else {
-        return tracing::info!("{peer:?} has too many TCP connections here");
+        return tracing::info!("rejected {peer:?}: it has too many TCP connections open");
     };
     let mut stream = opened.split(&Cut::never());
     match hello::as_server(inner, &mut stream, peer).await {
@@ -156,7 +156,7 @@ async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr
             inner.paths.readmit(&peer);
             inner.host.greeted(&hello);
         }
-        Err(e) => return tracing::info!("{peer:?} from {from}: {e}"),
+        Err(e) => return tracing::info!("handshake with {peer:?} at {from} failed: {e}"),
     }
     let limits = &inner.limits;
     loop {
@@ -195,7 +195,7 @@ pub(crate) async fn connect_member(
     let rtt = clock::now().saturating_duration_since(asked);
     let mut connection = pool::Connection { stream, rtt };
     if !connection.ended_well(inner.limits.connect).await {
-        let reason = "the peer broke off after its Hello".to_owned();
+        let reason = "the peer disconnected after its Hello".to_owned();
         return Err(TransferError::Unreachable { node, reason });
     }
     Ok(connection)

@@ -186,7 +186,9 @@ impl Verifier {
         let peer = node_of(certificate).ok_or(CertificateError::BadEncoding)?;
         match &self.rule {
             Rule::Anyone => Ok(()),
-            Rule::Member { node, .. } if *node != peer => Err(refused("another node answers here")),
+            Rule::Member { node, .. } if *node != peer => {
+                Err(refused("a different node is at this address"))
+            }
             Rule::Member { host, .. } if host.is_member(&peer) => Ok(()),
             Rule::Served { joins, .. } if joins.get() == Some(&true) => Ok(()),
             Rule::Served { host, .. } if host.is_member(&peer) => Ok(()),

@@ -68,7 +68,7 @@ impl Inner {
     }
 
     fn close(&self) {
-        self.endpoint.close(CLOSE_DOWN, b"the node goes down");
+        self.endpoint.close(CLOSE_DOWN, b"the node is shutting down");
         self.down.send_replace(true);
         self.connections.close();
     }

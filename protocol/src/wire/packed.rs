@@ -18,7 +18,7 @@ pub(crate) mod tokens {
         let bytes = super::bytes(from)?;
         unpack(&bytes)
             .map(Arc::new)
-            .ok_or_else(|| D::Error::custom("the tokens are not packed as they should"))
+            .ok_or_else(|| D::Error::custom("the packed token list is malformed"))
     }
 
     fn pack(tokens: &[Token]) -> Vec<u8> {
@@ -94,7 +94,7 @@ pub(crate) mod names {
         let bytes = super::bytes(from)?;
         let (names, rest) = bytes.as_chunks::<16>();
         if !rest.is_empty() {
-            return Err(D::Error::custom("the names are not 16 bytes each"));
+            return Err(D::Error::custom("the block hashes are not 16 bytes each"));
         }
         let name = |name: &[u8; 16]| PrefixHash(u128::from_le_bytes(*name));
         Ok(Arc::new(names.iter().map(name).collect()))

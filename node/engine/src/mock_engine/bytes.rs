@@ -34,7 +34,7 @@ pub(super) fn read(
     match taken.as_ref().ok().and_then(|reader| reader.get(..bytes)) {
         None => In::Unreadable(op),
         Some(block) if ContentDigest::of(block) != *digest => {
-            tracing::error!("a block in DRAM has changed: this machine's memory fails");
+            tracing::error!("a block in DRAM is corrupt; check this machine's memory for faults");
             In::Corrupt(op)
         }
         Some(block) => In::Read { op, pattern: Pattern::recognise(block) },

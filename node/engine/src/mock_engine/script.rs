@@ -46,10 +46,10 @@ struct File {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ScriptError {
     /// Not TOML of this form.
-    #[error("not a script in TOML: {0}")]
+    #[error("the script is not valid TOML: {0}")]
     Toml(String),
     /// A line that is not JSON of this form.
-    #[error("line {line} is not an answer in JSON: {problem}")]
+    #[error("line {line} is not a valid JSON answer: {problem}")]
     Line {
         /// From 1.
         line: usize,
@@ -65,7 +65,7 @@ pub enum ScriptError {
         problem: &'static str,
     },
     /// No answers.
-    #[error("no [[answer]] in it")]
+    #[error("the script has no [[answer]] table; add at least one")]
     Empty,
 }
 
@@ -117,7 +117,7 @@ impl Scripts {
         let read = |(index, entry): (usize, Entry)| {
             let wrong = |problem| Err(ScriptError::Value { number: index + 1, problem });
             if entry.turn == Some(0) {
-                return wrong("`turn` counts from 1");
+                return wrong("`turn` must be at least 1");
             }
             if !(0.0..=3.6e6).contains(&entry.pace_ms) {
                 return wrong("`pace_ms` must be 0 to 3600000");

@@ -251,7 +251,10 @@ impl Worker {
         let wrong = stats.wrong_bytes + stats.wrong_slots + stats.overwritten + stats.violations;
         if wrong > self.wrong_told {
             self.wrong_told = wrong;
-            tracing::error!(?stats, "blocks do not hold what their names say");
+            tracing::error!(
+                ?stats,
+                "the mock engine found blocks with wrong contents or misused slots"
+            );
         }
     }
 

@@ -46,7 +46,7 @@ fn choose(sequence: &Sequence, logits: &[f32], next: Option<Next>) -> Choice {
         Some(token) => Choice::Token(token),
         // Only an end was left, and the request knows none.
         None if mask.may_end() => Choice::End,
-        None => Choice::Fail("no token goes on in the answer's grammar".into()),
+        None => Choice::Fail("the output grammar allows no next token".into()),
     }
 }
 

@@ -54,7 +54,9 @@ impl Worker {
         };
         match bytes.get(..self.pool.block_bytes()) {
             Some(block) if ContentDigest::of(block) != digest => {
-                tracing::error!("a block in DRAM has changed: this machine's memory fails");
+                tracing::error!(
+                    "a block in DRAM is corrupt; check this machine's memory for faults"
+                );
                 Copied::Corrupt
             }
             Some(_) if self.pool.import(to.slot.0 as usize, &bytes) => Copied::Used,

@@ -73,7 +73,7 @@ impl Pulse {
         let silence = now.saturating_duration_since(state.last);
         let most = SILENCE_MIN.max(state.interval_p99.saturating_mul(SILENCE_FACTOR));
         if state.busy && silence > most {
-            let reason = format!("it has work but finished no step for {silence:.1?}");
+            let reason = format!("the engine has work but has completed no step for {silence:.1?}");
             return Health::Sick { reason };
         }
         Health::Healthy

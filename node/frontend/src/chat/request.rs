@@ -83,7 +83,7 @@ struct FunctionDefinition {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a word or an object with `function.name`")]
+#[serde(untagged, expecting = "expected a string or an object with `function.name`")]
 enum Choice {
     Word(String),
     Tool { function: ChosenFunction },
@@ -200,7 +200,10 @@ fn refuse_unsupported(request: &ChatRequest) -> Result<(), ApiError> {
         return Err(ApiError::field("n", "only one choice is supported: n must be 1"));
     }
     if request.functions.as_ref().is_some_and(|functions| !functions.is_null()) {
-        return Err(ApiError::field("functions", "was replaced by `tools`, which is supported"));
+        return Err(ApiError::field(
+            "functions",
+            "this deprecated field is not supported; use `tools`",
+        ));
     }
     if request.logprobs == Some(true) {
         return Err(ApiError::field("logprobs", "log probabilities are not supported"));
@@ -259,7 +262,9 @@ fn read_message(
         other => {
             return Err(ApiError::field(
                 &format!("{at}.role"),
-                format_args!("`{other}` is not a role (system, developer, user, assistant, tool)"),
+                format_args!(
+                    "`{other}` is not a valid role; use system, developer, user, assistant or tool"
+                ),
             ));
         }
     };
@@ -291,7 +296,8 @@ fn read_tools(tools: Vec<ChatTool>) -> Result<Tools, ApiError> {
                 return Err(ApiError::field(&format!("tools[{i}].function"), "missing field"));
             }
             (Some("custom"), None) => {
-                let why = "free-text tools exist in /v1/responses: declare a function here";
+                let why =
+                    "custom tools are supported only by /v1/responses; declare a function instead";
                 return Err(ApiError::field(&format!("tools[{i}].type"), why));
             }
             // Tools that the provider's own servers run: there are none here.
@@ -322,7 +328,10 @@ fn read_choice(choice: Option<Choice>, tools: &[Message]) -> Result<Chosen, ApiE
             other => {
                 return Err(ApiError::field(
                     "tool_choice",
-                    format_args!("`{other}` is not a choice (auto, none, required, or a function)"),
+                    format_args!(
+                        "`{other}` is not a valid tool choice; use auto, none, required or a \
+                         function"
+                    ),
                 ));
             }
         },

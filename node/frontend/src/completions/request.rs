@@ -48,13 +48,13 @@ pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
         return refuse("n", "only one choice is supported: n and best_of must be 1");
     }
     if request.echo == Some(true) {
-        return refuse("echo", "repeating the prompt is not supported");
+        return refuse("echo", "echoing the prompt is not supported");
     }
     if request.logprobs.is_some() {
         return refuse("logprobs", "log probabilities are not supported");
     }
     if request.suffix.is_some_and(|suffix| !suffix.is_empty()) {
-        return refuse("suffix", "filling in the middle is not supported");
+        return refuse("suffix", "fill-in-the-middle is not supported");
     }
     let stop = match request.stop {
         None | Some(Value::Null) => Vec::new(),
@@ -104,7 +104,7 @@ fn read_prompt(prompt: Option<Value>) -> Result<Raw, ApiError> {
                 let tokens: Vec<u32> = json::typed("prompt", Value::Array(list))?;
                 Ok(Raw::Tokens(tokens.into_iter().map(Token).collect()))
             }
-            Some(_) => wrong("expected texts or tokens"),
+            Some(_) => wrong("expected strings or token ids"),
         },
         _ => wrong("expected a string or a list of tokens"),
     }

@@ -24,7 +24,7 @@ fn each_refusal_has_its_status_in_each_dialect() {
 #[test]
 fn a_lost_node_is_nobodys_mistake_and_worth_another_try() {
     let lost = ApiError::from(Refusal::Gone);
-    assert!(lost.message.contains("went away") && lost.message.ends_with("try again"));
+    assert!(lost.message.contains("was lost") && lost.message.ends_with("try again"));
     // A stream that has begun cannot change its status: it tells of the same as of a failure.
     let failed = ApiError::from(Refusal::Failed("x".into()));
     let form = |error: &ApiError, dialect, streaming| {

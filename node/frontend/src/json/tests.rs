@@ -37,11 +37,11 @@ fn type_errors_name_the_field() {
 fn missing_and_repeated_fields_are_named() {
     for (body, param, message) in [
         (r#"{"list":[{}]}"#, "list[0].number", "list[0].number: missing field"),
-        (r#"{"list":[],"list":[]}"#, "list", "list: is there twice"),
+        (r#"{"list":[],"list":[]}"#, "list", "list: duplicate field"),
         (
             r#"{"list":[{"number":1,"number":2}]}"#,
             "list[0].number",
-            "list[0].number: is there twice",
+            "list[0].number: duplicate field",
         ),
     ] {
         let error = parse::<Outer>(body.as_bytes()).unwrap_err();
@@ -69,7 +69,7 @@ fn depth_has_its_limit() {
     assert!(parse::<Any>(deep(DEPTH_MAX - 1).as_bytes()).is_ok());
     for levels in [DEPTH_MAX, 100_000] {
         let error = parse::<Any>(deep(levels).as_bytes()).unwrap_err();
-        assert!(error.message.contains("nested 127 levels deep"), "{}", error.message);
+        assert!(error.message.contains("nested at most 127 levels deep"), "{}", error.message);
         assert!(error.param.unwrap().starts_with('a'));
     }
 }

@@ -44,7 +44,7 @@ fn a_key_comes_in_either_header() {
     for (headers, words) in [
         (HeaderMap::new(), "is needed"),
         (bearer(""), "is needed"),
-        (bearer("cccccccccccccccc"), "not known"),
+        (bearer("cccccccccccccccc"), "not valid"),
     ] {
         let error = keys.admit(&headers).unwrap_err();
         assert_eq!(error.kind, Kind::Unauthorised);

@@ -163,7 +163,7 @@ fn read_choice(
         (other, _) => {
             return Err(ApiError::field(
                 "tool_choice.type",
-                format_args!("`{other}` is not a choice (auto, any, tool, none)"),
+                format_args!("`{other}` is not a valid tool choice; use auto, any, tool or none"),
             ));
         }
     };
@@ -272,7 +272,7 @@ impl History {
             }
             other => Err(ApiError::field(
                 &format!("{at}.role"),
-                format_args!("`{other}` is not a role (user, assistant, system)"),
+                format_args!("`{other}` is not a valid role; use user, assistant or system"),
             )),
         }
     }

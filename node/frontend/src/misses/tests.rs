@@ -70,7 +70,7 @@ fn without_a_session_nothing_is_compared_and_tenants_see_their_own() {
     let miss = misses.note(&prompt, tiny().tokenizer());
     assert!(miss.to_json()["verdict"].as_str().unwrap().contains("not been served"));
     miss.found(PromptSources::default(), "node", "kv");
-    assert!(miss.to_json()["verdict"].as_str().unwrap().contains("names no session"));
+    assert!(miss.to_json()["verdict"].as_str().unwrap().contains("has no session id"));
     assert!(misses.of(&TenantId::local(), &RequestId(7)).is_some());
     assert!(misses.of(&TenantId("other".into()), &RequestId(7)).is_none());
     assert!(misses.of(&TenantId::local(), &RequestId(8)).is_none());

@@ -9,7 +9,7 @@ fn unknown_keys_name_the_nearest() {
     let cases = [
         (
             json!({"agent_hint": {}}),
-            "nvext: `agent_hint` is not known; did you mean `agent_hints`?",
+            "nvext: unknown field `agent_hint`; did you mean `agent_hints`?",
         ),
         (json!({"agent_hints": {"priorty": 1}}), "did you mean `priority`?"),
         (json!({"extra_fields": ["timings"]}), "did you mean `timing`?"),

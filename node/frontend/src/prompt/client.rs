@@ -27,7 +27,7 @@ impl Client {
     pub(crate) fn check(&self) -> Result<(), ApiError> {
         match &self.0 {
             Some(alive) if alive.strong_count() == 0 => {
-                Err(ApiError::new(Kind::Failed, "the client went away"))
+                Err(ApiError::new(Kind::Failed, "the client disconnected"))
             }
             _ => Ok(()),
         }

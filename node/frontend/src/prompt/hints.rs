@@ -46,7 +46,7 @@ impl Told<'_> {
         hints.priority = given.priority(self.who.priority);
         if given.latency_sensitivity.is_some() {
             let verdict = match given.priority {
-                Some(_) => Verdict::Rejected("`priority` is given, and comes first".into()),
+                Some(_) => Verdict::Rejected("`priority` is set and takes precedence".into()),
                 None => Verdict::Clipped("deprecated: rounded to `priority`".into()),
             };
             say("agent_hints.latency_sensitivity", verdict);
@@ -57,7 +57,7 @@ impl Told<'_> {
         if let Some(osl) = given.osl {
             hints.osl = Some(osl.min(self.limit));
             let limit = self.limit;
-            let clipped = || Verdict::Clipped(format!("at most {limit} new tokens are possible"));
+            let clipped = || Verdict::Clipped(format!("at most {limit} tokens can be generated"));
             say("agent_hints.osl", if osl > limit { clipped() } else { Verdict::Accepted });
         }
         if given.speculative_prefill.is_some() {
@@ -65,12 +65,12 @@ impl Told<'_> {
         }
         if let Some(asked) = nvext.tool_latency_ms {
             hints.tool_latency = Some(Span::millis(asked).min(TOOLS_MAX));
-            let why = "noted, but nothing is prefetched for the return of a tool yet";
+            let why = "recorded, but prefetching during tool calls is not implemented yet";
             say("tool_latency_ms", Verdict::Rejected(why.into()));
         }
         if hints.session_final && self.who.session.id.is_none() {
             hints.session_final = false;
-            let why = "the request names no session (header x-dynamo-session-id)";
+            let why = "the request has no session id (header x-dynamo-session-id)";
             say("session_final", Verdict::Rejected(why.into()));
         } else if nvext.session_final.is_some() {
             say("session_final", Verdict::Accepted);
@@ -157,7 +157,7 @@ impl Told<'_> {
             // A wider pin that lives as long says all of it.
             if messages > 0 && kept.iter().all(|reach| *reach < messages) {
                 if kept.len() >= PINS_MAX {
-                    let why = format!("at most {PINS_MAX} pins of one request are followed");
+                    let why = format!("at most {PINS_MAX} pins are applied per request");
                     outcome.verdict = Verdict::Rejected(why);
                 } else {
                     kept.push(messages);
@@ -167,7 +167,7 @@ impl Told<'_> {
                             self.claim((0, end), BlockClass::Context, hints.priority, Some(ttl));
                         hints.claims.push(claim);
                     } else {
-                        let why = "no whole turn ends at or before it";
+                        let why = "no complete turn ends at or before this cache marker";
                         outcome.verdict = Verdict::Rejected(why.into());
                     }
                 }

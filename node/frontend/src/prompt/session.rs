@@ -33,7 +33,7 @@ impl Session {
         let first =
             |names: &[&'static str]| names.iter().find_map(|name| Some((*name, text(name)?)));
         let odd = |name: &&&str| headers.get(**name).is_some_and(|value| value.to_str().is_err());
-        let why = "not ASCII text";
+        let why = "must be ASCII text";
         let told = |name: &'static &str| Outcome::new(*name, Verdict::Rejected(why.into()));
         let mut outcomes: Vec<Outcome> =
             NAMES.iter().chain(&PARENTS).filter(odd).map(told).collect();
@@ -41,7 +41,7 @@ impl Session {
             let id = SessionId::new(&name);
             let verdict = match id {
                 Some(_) => Verdict::Accepted,
-                None => Verdict::Rejected("no session is named so: 1 to 256 bytes".into()),
+                None => Verdict::Rejected("a session id must be 1 to 256 bytes long".into()),
             };
             outcomes.push(Outcome::new(header, verdict));
             id
@@ -63,7 +63,7 @@ impl Session {
         let last = text(FINAL).map(|word| match word.trim().to_ascii_lowercase().as_str() {
             "true" | "1" => (true, Verdict::Accepted),
             "false" | "0" | "" => (false, Verdict::Accepted),
-            _ => (false, Verdict::Rejected("neither true nor false".into())),
+            _ => (false, Verdict::Rejected("must be true or false".into())),
         });
         let last = last.is_some_and(|(last, verdict)| {
             outcomes.push(Outcome::new(FINAL, verdict));

@@ -118,7 +118,7 @@ fn a_client_that_left_gets_no_prompt() {
     assert!(prepare(&ask, who(), &served(1024), &key(1), &cache(), &client).is_ok());
     drop(waits);
     let refused = prepare(&ask, who(), &served(1024), &key(1), &cache(), &client).err().unwrap();
-    assert!(refused.message.contains("went away"), "{}", refused.message);
+    assert!(refused.message.contains("disconnected"), "{}", refused.message);
     assert!(super::tokens(&ask, &served(1024), &key(1), &cache(), &client).is_err());
 }
 

@@ -128,7 +128,7 @@ impl<'a> History<'a> {
             other if other.ends_with("_call") || other.ends_with("_call_output") => Ok(()),
             other => Err(ApiError::field(
                 &format!("{at}.type"),
-                format_args!("`{other}` is not an input item that is understood here"),
+                format_args!("input items of type `{other}` are not supported"),
             )),
         }
     }
@@ -164,7 +164,9 @@ impl<'a> History<'a> {
             Some(other) => {
                 return Err(ApiError::field(
                     &format!("{at}.role"),
-                    format_args!("`{other}` is not a role (user, assistant, system, developer)"),
+                    format_args!(
+                        "`{other}` is not a valid role; use user, assistant, system or developer"
+                    ),
                 ));
             }
             None => return Err(missing("role")),

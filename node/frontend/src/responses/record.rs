@@ -114,7 +114,8 @@ impl Room {
         ApiError::field(
             field,
             format_args!(
-                "what is named of kept responses takes more than {} bytes of memory",
+                "the referenced stored responses need more than {} bytes of memory; reference \
+                 fewer",
                 self.most
             ),
         )
@@ -145,7 +146,7 @@ impl Recalled {
                 ApiError::field(
                     &at,
                     format_args!(
-                        "no item `{id}` is kept here: it has expired, was deleted, or its response \
+                        "item `{id}` was not found: it has expired, was deleted, or its response \
                          was not stored; send the item itself"
                     ),
                 )
@@ -271,7 +272,8 @@ fn response_of(item: &str) -> Option<String> {
 /// `id` names no response that is kept.
 pub(crate) fn unknown_previous(id: &str) -> ApiError {
     let message = format!(
-        "previous_response_id: no response `{id}` is kept here: it has expired, was deleted, or was not stored"
+        "previous_response_id: response `{id}` was not found: it has expired, was deleted, or \
+         was not stored; send the full conversation in `input`"
     );
     ApiError {
         param: Some("previous_response_id".into()),

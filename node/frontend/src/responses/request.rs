@@ -154,7 +154,7 @@ fn refuse_unsupported(request: &ResponsesRequest) -> Result<(), ApiError> {
     if request.conversation.as_ref().is_some_and(|value| !value.is_null()) {
         return refuse(
             "conversation",
-            "conversations are not kept here: use `previous_response_id`",
+            "conversations are not supported; use `previous_response_id`",
         );
     }
     if request.prompt.as_ref().is_some_and(|value| !value.is_null()) {
@@ -164,7 +164,8 @@ fn refuse_unsupported(request: &ResponsesRequest) -> Result<(), ApiError> {
         name.chars().count() > 64 || value.as_str().is_some_and(|text| text.chars().count() > 512)
     };
     if request.metadata.as_ref().is_some_and(|data| data.len() > 16 || data.iter().any(long)) {
-        let most = "at most 16 entries, names of 64 and values of 512 characters";
+        let most = "at most 16 entries are allowed, with keys of up to 64 and values of up to 512 \
+             characters";
         return refuse("metadata", most);
     }
     if request.background == Some(true) {
@@ -188,7 +189,9 @@ fn read_choice(
         "required" => Ok(ToolChoice::Required),
         other => Err(ApiError::field(
             at,
-            format_args!("`{other}` is not a choice (auto, none, required, or a tool)"),
+            format_args!(
+                "`{other}` is not a valid tool choice; use auto, none, required or a tool"
+            ),
         )),
     };
     let choice = match choice {
@@ -218,13 +221,13 @@ fn read_choice(
                 Some(other) => {
                     return Err(ApiError::field(
                         "tool_choice.type",
-                        format_args!("tools of type `{other}` do not run here"),
+                        format_args!("tools of type `{other}` are not supported"),
                     ));
                 }
                 None => return Err(ApiError::field("tool_choice.type", "missing field")),
             }
         }
-        Some(_) => return Err(ApiError::field("tool_choice", "expected a word or an object")),
+        Some(_) => return Err(ApiError::field("tool_choice", "expected a string or an object")),
     };
     Ok((choice.checked("tool_choice", shown)?, allowed))
 }

@@ -50,7 +50,7 @@ impl Room {
         }
         let busy = || ApiError {
             retry_after: Some(1),
-            ..ApiError::new(Kind::Busy, "too many large requests are under way")
+            ..ApiError::new(Kind::Busy, "too many large requests are in progress; retry later")
         };
         let more = u32::try_from(more).map_err(|_| busy())?;
         let more = self.0.clone().try_acquire_many_owned(more).map_err(|_| busy())?;
@@ -79,7 +79,7 @@ pub(super) async fn read(
     let limit = limits.body_bytes;
     let last = tokio::time::Instant::now() + WHOLE_WITHIN;
     if headers.get(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity") {
-        let why = "packed bodies are not read here: send the JSON as it is";
+        let why = "compressed request bodies are not supported; send uncompressed JSON";
         return Err(ApiError::field("content-encoding", why));
     }
     let mut stream = body.into_data_stream();
@@ -87,7 +87,7 @@ pub(super) async fn read(
     let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok());
     let length = length.and_then(|length| length.parse::<usize>().ok()).unwrap_or_default();
     let mut read = BytesMut::with_capacity(length.min(limit).min(PROMISED));
-    let silent = |_| ApiError::new(Kind::Late, "the request body did not come to its end in time");
+    let silent = |_| ApiError::new(Kind::Late, "timed out while reading the request body");
     let mut held = Held::default();
     loop {
         let until = last.min(tokio::time::Instant::now() + limits.body_silence);

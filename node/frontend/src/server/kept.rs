@@ -47,7 +47,7 @@ pub(super) async fn one(
 ) -> Response {
     let found = async {
         if query(reading)?.stream == Some(true) {
-            let why = "a kept response is not told again as a stream";
+            let why = "a stored response cannot be streamed; omit `stream`";
             return Err(ApiError::field("stream", why));
         }
         Ok(app.record(&headers, &named(id)).await?.response.clone())
@@ -99,7 +99,7 @@ impl App {
 
 fn unknown(id: &str) -> ApiError {
     let message =
-        format!("no response `{id}` is kept here: it has expired, was deleted, or was not stored");
+        format!("response `{id}` was not found: it has expired, was deleted, or was not stored");
     ApiError { param: Some("id".into()), ..ApiError::new(Kind::NotFound, message) }
 }
 
@@ -124,7 +124,7 @@ fn list(items: &[Value], page: &Page) -> Result<Value, ApiError> {
     match page.order.as_deref() {
         None | Some("desc") => items.reverse(),
         Some("asc") => {}
-        Some(_) => return Err(ApiError::field("order", "one of asc, desc")),
+        Some(_) => return Err(ApiError::field("order", "must be asc or desc")),
     }
     if let Some(after) = &page.after {
         let at = items.iter().position(|item| item["id"] == after.as_str());

@@ -17,8 +17,8 @@ pub(super) async fn why(State(app): State<Arc<App>>, id: Id, headers: HeaderMap)
         let miss = digits.and_then(|digits| app.misses.of(&tenant.id, &RequestId(digits)));
         miss.map(|miss| miss.to_json()).ok_or_else(|| {
             let message = format!(
-                "nothing is known of a request `{id}`: ask the node it was sent to, within the hour, \
-                 for the id that the header x-request-id gave"
+                "request `{id}` was not found: use the id from the x-request-id header, and ask \
+                 the node that received the request within an hour"
             );
             ApiError { param: Some("id".into()), ..ApiError::new(Kind::NotFound, message) }
         })

@@ -17,10 +17,11 @@ pub(super) async fn serve(State(app): State<Arc<App>>) -> Response {
 /// The description; `body_bytes` is the largest body.
 pub(super) fn document(body_bytes: usize) -> Value {
     let limits = format!(
-        "Limits: bodies {body_bytes} bytes (else 413); {DEPTH_MAX} levels of JSON; {MESSAGES_MAX} \
-         messages or input items; {BLOCKS_MAX} content blocks in a message; {TOOLS_MAX} tools; \
-         {SCHEMA_BYTES_MAX} bytes in a tool's schema; {STOP_BYTES_MAX} bytes in a stop string. \
-         What is over a limit is refused with 400, and the error names the field."
+        "Limits: {body_bytes} bytes in a body (413 if exceeded); {DEPTH_MAX} levels of JSON; \
+         {MESSAGES_MAX} messages or input items; {BLOCKS_MAX} content blocks in a message; \
+         {TOOLS_MAX} tools; {SCHEMA_BYTES_MAX} bytes in a tool's schema; {STOP_BYTES_MAX} bytes \
+         in a stop string. A request over any of the other limits is rejected with 400, and the \
+         error names the field."
     );
     json!({
         "openapi": "3.1.0",
@@ -42,31 +43,31 @@ pub(super) fn document(body_bytes: usize) -> Value {
 
 fn paths() -> Value {
     json!({
-        "/": { "get": get("root", "Says that a node is here", text()) },
-        "/live": { "get": get("live", "Whether the process runs", text()) },
+        "/": { "get": get("root", "Check that the node is reachable", text()) },
+        "/live": { "get": get("live", "Check that the process is running", text()) },
         "/health": { "get": health() },
-        "/openapi.json": { "get": get("openapi", "This description", object()) },
-        "/tokenize": { "post": post("tokenize", "Text or a conversation to tokens", "Tokenize", reference("Tokens"), "Error") },
-        "/detokenize": { "post": post("detokenize", "Tokens to text", "Detokenize", reference("Text"), "Error") },
-        "/v1/models": { "get": get("listModels", "The models that are served", object()) },
+        "/openapi.json": { "get": get("openapi", "Get this OpenAPI document", object()) },
+        "/tokenize": { "post": post("tokenize", "Tokenize text or a conversation", "Tokenize", reference("Tokens"), "Error") },
+        "/detokenize": { "post": post("detokenize", "Convert tokens to text", "Detokenize", reference("Text"), "Error") },
+        "/v1/models": { "get": get("listModels", "List the served models", object()) },
         "/v1/models/{id}": { "get": model() },
         "/v1/chat/completions": { "post": streaming(post("chat", "Chat Completions", "Chat", object(), "Error")) },
         "/v1/completions": { "post": streaming(post("completions", "Completions", "Completion", object(), "Error")) },
         "/v1/responses": { "post": streaming(post("responses", "Responses", "Responses", object(), "Error")) },
-        "/v1/responses/input_tokens": { "post": post("countResponses", "Length of a prompt of Responses", "Responses", reference("Count"), "Error") },
+        "/v1/responses/input_tokens": { "post": post("countResponses", "Count input tokens (Responses)", "Responses", reference("Count"), "Error") },
         "/v1/responses/{id}": {
-            "get": kept(get("getResponse", "A kept response", object())),
-            "delete": kept(get("deleteResponse", "Forgets a kept response", object())),
+            "get": kept(get("getResponse", "Get a stored response", object())),
+            "delete": kept(get("deleteResponse", "Delete a stored response", object())),
         },
         "/v1/responses/{id}/input_items": {
-            "get": kept(get("listInputItems", "What a kept response was asked", object())),
+            "get": kept(get("listInputItems", "List a stored response's input items", object())),
         },
         "/v1/requests/{id}/why-miss": { "get": named(
-            get("whyMiss", "Why a prompt was not cached further", object()),
-            "Nothing is known of such a request here",
+            get("whyMiss", "Explain a request's prefix cache miss", object()),
+            "This node has no record of the request",
         ) },
         "/v1/messages": { "post": streaming(post("messages", "Messages", "Messages", object(), "MessagesError")) },
-        "/v1/messages/count_tokens": { "post": post("countMessages", "Length of a prompt of Messages", "Messages", reference("Count"), "MessagesError") },
+        "/v1/messages/count_tokens": { "post": post("countMessages", "Count input tokens (Messages)", "Messages", reference("Count"), "MessagesError") },
     })
 }
 
@@ -94,24 +95,25 @@ fn get(id: &str, summary: &str, schema: Value) -> Value {
     let kind = if schema == text() { "text/plain" } else { "application/json" };
     json!({
         "operationId": id, "summary": summary,
-        "responses": { "200": answer("The answer", kind, &schema) },
+        "responses": { "200": answer("Success", kind, &schema) },
     })
 }
 
 fn health() -> Value {
-    let mut health = get("health", "Whether a request could be served now", object());
-    health["responses"]["503"] = answer("Not now, and why", "application/json", &object());
+    let mut health = get("health", "Check that the node is ready to serve", object());
+    health["responses"]["503"] =
+        answer("Not ready, with the reason", "application/json", &object());
     health
 }
 
 fn model() -> Value {
-    let model = get("getModel", "One model, by its name or an alias; may hold slashes", object());
+    let model = get("getModel", "Get a model by name or alias (may contain slashes)", object());
     named(model, "No such model")
 }
 
 fn kept(operation: Value) -> Value {
-    let mut operation = named(operation, "It is not kept: expired, deleted, or never stored");
-    let why = "Those who keep it cannot be reached; see Retry-After";
+    let mut operation = named(operation, "Not found: expired, deleted, or never stored");
+    let why = "The storing nodes are unreachable; see Retry-After";
     operation["responses"]["503"] = answer(why, "application/json", &reference("Error"));
     operation
 }
@@ -133,14 +135,14 @@ fn post(id: &str, summary: &str, request: &str, schema: Value, error: &str) -> V
             "content": { "application/json": { "schema": reference(request) } },
         },
         "responses": {
-            "200": answer("The answer", "application/json", &schema),
-            "400": refusal("The request is wrong; the error names the field"),
-            "401": refusal("No key, or none that is good"),
+            "200": answer("Success", "application/json", &schema),
+            "400": refusal("The request is invalid; the error names the field"),
+            "401": refusal("The API key is missing or invalid"),
             "404": refusal("The model is not served"),
             "413": refusal("The body is too large"),
             "429": refusal("The tenant's quota is used up; see Retry-After"),
-            "503": refusal("No usable node, or (OpenAI's dialects) no room; see Retry-After"),
-            "529": refusal("No room (Messages); see Retry-After"),
+            "503": refusal("No usable node, or overloaded (OpenAI APIs); see Retry-After"),
+            "529": refusal("Overloaded (Messages); see Retry-After"),
         },
     })
 }
@@ -251,7 +253,7 @@ fn body(required: &[&str], fields: &[(&str, Value)]) -> Value {
     for (name, schema) in [
         (
             "model",
-            json!({ "type": "string", "description": "May be left out where one is served" }),
+            json!({ "type": "string", "description": "Optional if only one model is served" }),
         ),
         ("stream", json!({ "type": "boolean" })),
         ("temperature", number(0.0, 2.0)),

@@ -57,10 +57,10 @@ async fn wrong_chat_requests() {
 400 | temperature: must be between | {"messages": USER, "temperature": 2.5}
 400 | top_p: must be between | {"messages": USER, "top_p": -0.1}
 400 | stop: at most 4 | {"messages": USER, "stop": ["a", "b", "c", "d", "e"]}
-400 | tool_choice: a call is | {"messages": USER, "tool_choice": "required"}
+400 | tool_choice: a tool call is | {"messages": USER, "tool_choice": "required"}
 400 | tools[0].function: missing | {"messages": USER, "tools": [{"type": "function"}]}
-400 | tools[0].type: free-text tools exist in /v1/responses | {"messages": USER, "tools": [{"type": "custom", "custom": {"name": "x"}}]}
-400 | functions: was replaced by `tools` | {"messages": USER, "functions": [{"name": "x"}]}
+400 | tools[0].type: custom tools are supported only by /v1/responses | {"messages": USER, "tools": [{"type": "custom", "custom": {"name": "x"}}]}
+400 | functions: this deprecated field is not supported; use `tools` | {"messages": USER, "functions": [{"name": "x"}]}
 400 | response_format.type: `xml` is not | {"messages": USER, "response_format": {"type": "xml"}}
 400 | response_format.json_schema: missing | {"messages": USER, "response_format": {"type": "json_schema"}}
 400 | response_format.json_schema.schema: missing | {"messages": USER, "response_format": {"type": "json_schema", "json_schema": {"name": "x"}}}
@@ -68,10 +68,10 @@ async fn wrong_chat_requests() {
 404 | served models: tiny | {"messages": USER, "model": "gpt"}
 400 | `agent_hints`? | {"messages": USER, "nvext": {"agent_hint": {}}}
 400 | stop: expected a string or a list of strings | {"messages": USER, "stop": 5}
-400 | tool_choice: expected a word or | {"messages": USER, "tool_choice": 5}
+400 | tool_choice: expected a string or | {"messages": USER, "tool_choice": 5}
 400 | messages[0]: invalid type: integer `5`, expected an object | {"messages": [5]}
 400 | expected a list | {"messages": 5}
-400 | expected a whole number | {"messages": USER, "max_tokens": "many"}
+400 | expected an integer | {"messages": USER, "max_tokens": "many"}
 400 | expected a number | {"messages": USER, "top_p": "much"}
 400 | expected true or false | {"messages": USER, "stream": "yes"}
 400 | nvext: invalid type: integer `5`, expected an object | {"messages": USER, "nvext": 5}
@@ -121,10 +121,10 @@ async fn wrong_responses_requests() {
 400 | input[0].content[0]: this model reads text only | {"input": [{"role": "user", "content": [{"type": "input_image"}]}]}
 400 | input[1].output: missing | {"input": [{"type": "function_call", "name": "w"}, {"type": "function_call_output"}]}
 400 | input[0].name: missing | {"input": [{"type": "function_call"}]}
-400 | input[0].id: no item `x` is kept | {"input": [{"type": "item_reference", "id": "x"}]}
+400 | input[0].id: item `x` was not found | {"input": [{"type": "item_reference", "id": "x"}]}
 400 | input[0].type: `dream` | {"input": [{"type": "dream"}]}
-400 | previous_response_id: no response `resp_1` is kept | {"input": "x", "previous_response_id": "resp_1"}
-400 | conversation: conversations are not kept | {"input": "x", "conversation": "c"}
+400 | previous_response_id: response `resp_1` was not found | {"input": "x", "previous_response_id": "resp_1"}
+400 | conversation: conversations are not supported | {"input": "x", "conversation": "c"}
 400 | background: | {"input": "x", "background": true}
 400 | max_output_tokens: must be at least 1 | {"input": "x", "max_output_tokens": 0}
 400 | text.format.schema: missing | {"input": "x", "text": {"format": {"type": "json_schema"}}}
@@ -151,9 +151,9 @@ async fn wrong_completions_requests() {
 400 | prompt: only one prompt | {"prompt": ["a", "b"]}
 400 | prompt: only one prompt | {"prompt": [[1], [2]]}
 400 | prompt[1]: invalid type | {"prompt": [1, "a"]}
-400 | prompt: expected texts or tokens | {"prompt": [{}]}
+400 | prompt: expected strings or token ids | {"prompt": [{}]}
 400 | prompt: expected a string | {"prompt": {}}
-400 | prompt: there is no token 4000000000 | {"prompt": [1, 4000000000]}
+400 | prompt: token 4000000000 is not in | {"prompt": [1, 4000000000]}
 400 | n: only one choice | {"prompt": "x", "best_of": 2}
 400 | echo: | {"prompt": "x", "echo": true}
 400 | logprobs: | {"prompt": "x", "logprobs": 1}
@@ -229,7 +229,7 @@ async fn refusals_are_status_codes_also_for_streams() {
     }
     let broken = post(Script::Break, CHAT, &json!({"messages": user()})).await;
     assert_eq!(broken.status, 500);
-    assert!(broken.text.contains("broke off"));
+    assert!(broken.text.contains("ended early"));
 }
 
 #[tokio::test]

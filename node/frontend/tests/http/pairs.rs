@@ -86,9 +86,9 @@ async fn ids_that_fit_no_call() {
             serde_json::from_str(&format!("{}\"x\"{}", &text[..last], &text[last + 3..])).unwrap()
         };
         for (body, field, words) in [
-            (unknown, at(path, 1, 0).0, "no call before this result has the id `x`"),
-            (body(path, ["a", "b"], [0, 0]), at(path, 1, 0).0, "has a result already"),
-            (body(path, ["a", "a"], [0, 1]), at(path, 0, 1).1, "another call of this turn"),
+            (unknown, at(path, 1, 0).0, "no tool call before this result has the id `x`"),
+            (body(path, ["a", "b"], [0, 0]), at(path, 1, 0).0, "already has a result"),
+            (body(path, ["a", "a"], [0, 1]), at(path, 0, 1).1, "is used twice in this turn"),
         ] {
             let reply = post(say("ok"), path, &body).await;
             assert_eq!(reply.status, 400, "{body}: {}", reply.text);

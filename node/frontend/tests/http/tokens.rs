@@ -91,7 +91,10 @@ async fn the_surface_is_described() {
     let document = get("/openapi.json", false).await.json();
     assert_eq!(document["openapi"], "3.1.0");
     let limits = document["info"]["description"].as_str().unwrap();
-    assert!(limits.contains(&format!("bodies {} bytes", Limits::default().body_bytes)), "{limits}");
+    assert!(
+        limits.contains(&format!(" {} bytes in a body", Limits::default().body_bytes)),
+        "{limits}"
+    );
     assert!(document["paths"]["/v1/messages"]["post"].is_object());
 }
 

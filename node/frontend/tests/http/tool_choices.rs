@@ -38,7 +38,7 @@ async fn names_that_no_vendor_takes() {
             ("größe", "must match"),
             ("a b", "must match"),
             (most, "must match"),
-            ("f", "another tool is named `f`"),
+            ("f", "the tool name `f` is used twice"),
         ] {
             let reply = post(say("ok"), path, &body(path, &["f", name])).await;
             assert_eq!(reply.status, 400, "{path} {name:?}: {}", reply.text);

@@ -421,11 +421,11 @@ fn settings_that_make_no_sense_are_refused() {
     };
     assert_eq!(
         bad(|c| c.spec.storage.block_tokens = 24),
-        "a block of 24 tokens: must be a multiple of 16"
+        "the block size is 24 tokens, but must be a multiple of 16"
     );
     assert_eq!(
         bad(|c| c.spec.storage.block_bytes = 16),
-        "a block of 16 bytes: must have at least 24"
+        "the block size is 16 bytes, but must be at least 24"
     );
     assert_eq!(bad(|c| c.max_batched_tokens = 5), "max_batched_tokens is 5: must be at least 256");
     assert_eq!(bad(|c| c.stop_token = Token(5_000)), "token 5000 is outside the vocabulary");

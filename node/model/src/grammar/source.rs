@@ -84,7 +84,7 @@ impl Parts<'_> {
             more.push(format!("{} {arguments} {close}", self.literal(&head)));
         }
         if first.is_empty() {
-            let why = "no tool can continue the call that was begun";
+            let why = "no tool matches the partial tool call";
             return Err(GrammarError::Refused(why.into()));
         }
         let first = first.join(" | ");
@@ -150,7 +150,7 @@ fn parse(text: &str) -> Result<Value, GrammarError> {
     let expressions = Expressions::of(&value);
     if expressions.joined && expressions.count > JOINED_MAX {
         let why =
-            format!("has {} patterns where at most {JOINED_MAX} are joined", expressions.count);
+            format!("has {} patterns, but at most {JOINED_MAX} may be combined", expressions.count);
         return Err(refused(why + " by allOf, anyOf, oneOf or $ref"));
     }
     if expressions.names > NAME_PATTERNS_MAX {

@@ -39,7 +39,7 @@ fn word(tokenizer: &Tokenizer, id: Token) -> Result<Vec<u8>, String> {
         word
     } else {
         let bytes = tokenizer.bytes(id);
-        bytes.ok_or("its tokenizer is neither of bytes nor with byte fallback")?
+        bytes.ok_or("its tokenizer is not byte-level and has no byte fallback")?
     };
     // No text has the marker's byte: it is not UTF-8.
     let marked = word.first() == Some(&TokTrie::SPECIAL_TOKEN_MARKER);

@@ -89,8 +89,7 @@ fn content(message: &Map<String, Value>) -> Result<Option<String>, String> {
                 part => part.get("text").and_then(Value::as_str).map(str::to_owned),
             };
             let texts = parts.iter().map(text).collect::<Option<Vec<_>>>();
-            let texts =
-                texts.ok_or("`content` has a part without text; only text is understood")?;
+            let texts = texts.ok_or("`content` has a part without text; only text is supported")?;
             Ok(Some(texts.concat()))
         }
         Some(_) => Err("`content` is neither a string nor a list of text parts".into()),

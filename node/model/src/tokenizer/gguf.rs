@@ -200,7 +200,8 @@ impl<'a> Meta<'a> {
             return Ok(Vec::new());
         };
         let types = types.array().filter(|types| types.len() == tokens.len());
-        let types = types.ok_or_else(|| self.wrong("token_type", "a list as long as tokens"))?;
+        let types =
+            types.ok_or_else(|| self.wrong("token_type", "a list with one entry per token"))?;
         let typed = tokens.iter().zip(types);
         let added = typed.filter_map(|(token, kind)| match kind.unsigned() {
             Some(kind @ (CONTROL | USER_DEFINED)) if !token.is_empty() => {

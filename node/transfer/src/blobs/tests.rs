@@ -36,7 +36,7 @@ async fn a_holder_that_sends_drop_by_drop_is_given_up() {
     let began = Instant::now();
     let digest = BlobDigest([1; 32]);
     let error = in_time(content(Dribble::of(BLOB_MAX), digest, IDLE)).await.unwrap_err();
-    assert!(error.contains("not all had come"), "{error}");
+    assert!(error.contains("the transfer timed out"), "{error}");
     assert!(began.elapsed() < WHOLE_WITHIN + IDLE, "{:?}", began.elapsed());
 }
 

@@ -87,7 +87,7 @@ fn lost(e: impl std::fmt::Display) -> FrameError {
 impl Sender {
     async fn write(&mut self, length: u32, bytes: Bytes) -> Result<(), FrameError> {
         if !self.whole {
-            return Err(lost("the stream was broken off"));
+            return Err(lost("the stream was aborted"));
         }
         self.whole = false;
         let head = length.to_le_bytes();
@@ -153,7 +153,10 @@ impl Receiver {
                 None => reading.await.map_err(lost),
                 Some(longest) => match tokio::time::timeout(longest, reading).await {
                     Ok(read) => read.map_err(lost),
-                    Err(_) => Err(lost(format!("no sign of life for {} ms", longest.as_millis()))),
+                    Err(_) => Err(lost(format!(
+                        "timed out: nothing received for {} ms",
+                        longest.as_millis()
+                    ))),
                 },
             }
         };

@@ -48,7 +48,7 @@ async fn other_bytes_are_not_taken() {
         let digest = BlobDigest::of(&blob(1000));
         keep(&b, digest, blob(1001));
         let error = fetch(&a, &b, digest).await.unwrap_err();
-        assert!(error.contains("other bytes"), "{error}");
+        assert!(error.contains("does not match its digest"), "{error}");
     }
 }
 
@@ -56,12 +56,12 @@ async fn other_bytes_are_not_taken() {
 async fn what_is_not_there_is_said() {
     for (a, b) in pairs() {
         let error = fetch(&a, &b, BlobDigest([1; 32])).await.unwrap_err();
-        assert!(error.contains("no such bytes"), "{error}");
+        assert!(error.contains("does not have it"), "{error}");
         // Nor is what is too large to be sent.
         let large = BlobDigest([2; 32]);
         keep(&b, large, Bytes::from(vec![0; BLOB_MAX as usize + 1]));
         let error = fetch(&a, &b, large).await.unwrap_err();
-        assert!(error.contains("no such bytes"), "{error}");
+        assert!(error.contains("does not have it"), "{error}");
     }
 }
 
@@ -70,7 +70,7 @@ async fn a_holder_that_stalls_is_given_up() {
     for (a, b) in pairs() {
         b.host.mute.store(true, Ordering::SeqCst);
         let error = fetch(&a, &b, BlobDigest([1; 32])).await.unwrap_err();
-        assert!(error.contains("too long"), "{error}");
+        assert!(error.contains("timed out waiting for data"), "{error}");
     }
 }
 

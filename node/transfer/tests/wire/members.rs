@@ -50,7 +50,7 @@ async fn the_peer_must_be_the_node_that_was_meant() {
     let meant = Keypair::from_seed(&[4; 32]).node();
     cluster.admit(meant);
     let error = a.transfer.serve(meant, &[b.addr], request("m", 1)).await.unwrap_err();
-    assert!(error.to_string().contains("another node answers here"), "{error}");
+    assert!(error.to_string().contains("a different node is at this address"), "{error}");
     let unknown = Keypair::from_seed(&[5; 32]).node();
     let error = a.transfer.serve(unknown, &[b.addr], request("m", 1)).await.unwrap_err();
     assert!(matches!(error, TransferError::NotMember(node) if node == unknown), "{error}");

@@ -173,7 +173,7 @@ async fn the_peer_must_be_the_node_that_was_meant() {
     let meant = Keypair::from_seed(&[4; 32]).node();
     cluster.admit(meant);
     let error = a.transfer.serve(meant, &[b.addr], request("m", 1)).await.unwrap_err();
-    assert!(error.to_string().contains("another node answers here"), "{error}");
+    assert!(error.to_string().contains("a different node is at this address"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -81,11 +81,11 @@ fn mistakes_are_told_with_their_place() {
     let model = model();
     let toml = |text: &str| Scripts::from_toml(text, &model).unwrap_err().to_string();
     let lines = |text: &str| Scripts::from_json_lines(text, &model).unwrap_err().to_string();
-    assert_eq!(toml(""), "no [[answer]] in it");
+    assert_eq!(toml(""), "the script has no [[answer]] table; add at least one");
     assert!(toml("[[answer]]\nchunk = []").contains("unknown field `chunk`"));
     assert!(toml("[[answer]]").contains("chunks"));
-    assert_eq!(toml("[[answer]]\nturn = 0\nchunks = []"), "answer 1: `turn` counts from 1");
+    assert_eq!(toml("[[answer]]\nturn = 0\nchunks = []"), "answer 1: `turn` must be at least 1");
     assert!(toml("[[answer]]\npace_ms = -1\nchunks = []").contains("`pace_ms`"));
-    assert!(lines("{\"chunks\": []}\n{chunks}").starts_with("line 2 is not an answer in JSON"));
-    assert_eq!(lines("// nothing"), "no [[answer]] in it");
+    assert!(lines("{\"chunks\": []}\n{chunks}").starts_with("line 2 is not a valid JSON answer"));
+    assert_eq!(lines("// nothing"), "the script has no [[answer]] table; add at least one");
 }

@@ -60,7 +60,7 @@ fn references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {
 fn the_document_holds_together() {
     let document = document(4321);
     assert_eq!(document["openapi"], "3.1.0");
-    assert!(document["info"]["description"].as_str().unwrap().contains("bodies 4321 bytes"));
+    assert!(document["info"]["description"].as_str().unwrap().contains(" 4321 bytes in a body"));
     let mut found = Vec::new();
     references(&document, &mut found);
     assert!(!found.is_empty());
