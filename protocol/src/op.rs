@@ -115,11 +115,6 @@ pub enum EngineOp {
         /// Slots for its next blocks.
         slots: Vec<SlotRef>,
     },
-    /// Stop the sequence; complete when its lease is dropped.
-    Abort {
-        /// The sequence.
-        lease: LeaseId,
-    },
 }
 
 /// What became of an [`EngineOp::Import`].

@@ -19,8 +19,6 @@ pub(crate) struct Notes {
     pub(crate) imported: Vec<(u32, SlotRef)>,
     /// Blocks that will not come.
     pub(crate) missed: Vec<u32>,
-    /// The sequence is not to run.
-    pub(crate) aborted: bool,
 }
 
 enum Entry {

@@ -22,7 +22,7 @@ use kernels::Pool;
 use load::Reporter;
 use protocol::block::SlotRef;
 use protocol::hash::Token;
-use protocol::op::{EngineEvent, EngineOp, LeaseId, OpId};
+use protocol::op::{EngineEvent, EngineOp, OpId};
 use protocol::prompt::{Finish, FinishReason, Refusal, Started, StreamItem};
 use protocol::time::{Span, Time};
 use std::collections::VecDeque;
@@ -182,11 +182,7 @@ impl Worker {
                     }
                 }
                 notes.missed.iter().for_each(|index| sequence.missed(*index as usize));
-                let lease = sequence.lease;
                 self.schedule.add(sequence);
-                if notes.aborted {
-                    self.abort(lease);
-                }
             }
             Command::Op(EngineOp::Import { op, lease, index, to, from, digest }) => {
                 let copied = self.import(lease, index, to, from, digest);
@@ -211,24 +207,6 @@ impl Worker {
                     None => {}
                 }
             }
-            Command::Op(EngineOp::Abort { lease }) => self.abort(lease),
-        }
-    }
-
-    fn abort(&mut self, lease: LeaseId) {
-        if self.schedule.find(lease).is_none() {
-            if let Some(notes) = self.early.notes(lease) {
-                notes.aborted = true;
-            }
-            return;
-        }
-        let (running, waiting) = self.schedule.extract(|sequence| sequence.lease == lease);
-        for _ in &waiting {
-            self.inbox.job_left();
-        }
-        for sequence in running.into_iter().chain(waiting) {
-            let output = sequence.generated() as u32;
-            self.end(sequence, FinishReason::Cancelled, output);
         }
     }
 

@@ -7,7 +7,7 @@ mod step;
 mod tests;
 
 use crate::early::Early;
-use crate::sequence::{Ending, Sequence};
+use crate::sequence::Sequence;
 use crate::slots::Slots;
 use crate::{Config, ConfigError, In, Job, Out, Pattern, Stats};
 use protocol::block::{SlotId, SlotRef};
@@ -166,26 +166,21 @@ impl Engine {
     }
 
     /// Ends a sequence from outside: now, or when the step that computes it has ended.
-    fn end_early(&mut self, now: Time, lease: LeaseId, ending: Ending, out: &mut Vec<Out>) {
+    fn end_early(&mut self, now: Time, lease: LeaseId, out: &mut Vec<Out>) {
         let Some(sequence) = self.sequence(lease) else { return };
         if sequence.in_step {
-            sequence.ending = Some(ending);
+            sequence.gone = true;
             return;
         }
         if let Some(place) = self.places.get(&lease).copied() {
-            self.end_as(now, place, ending, out);
+            self.cancel(now, place, out);
         }
     }
 
-    fn end_as(&mut self, now: Time, place: Place, ending: Ending, out: &mut Vec<Out>) {
-        match ending {
-            Ending::Aborted => self.finish(now, place, FinishReason::Cancelled, 0, out),
-            Ending::Gone => {
-                if let Some(sequence) = self.remove(place) {
-                    self.stats.cancelled += 1;
-                    self.done(now, sequence.lease, out);
-                }
-            }
+    fn cancel(&mut self, now: Time, place: Place, out: &mut Vec<Out>) {
+        if let Some(sequence) = self.remove(place) {
+            self.stats.cancelled += 1;
+            self.done(now, sequence.lease, out);
         }
     }
 
@@ -199,10 +194,7 @@ impl Engine {
         out: &mut Vec<Out>,
     ) {
         let Some(mut sequence) = self.remove(place) else { return };
-        match reason {
-            FinishReason::Cancelled => self.stats.cancelled += 1,
-            _ => self.stats.finished += 1,
-        }
+        self.stats.finished += 1;
         let lease = sequence.lease;
         let held = sequence.take_held();
         if !held.is_empty() {
@@ -270,7 +262,7 @@ impl Engine {
         match input {
             In::Submit(job) => self.submit(now, job, out),
             In::Op(op) => self.op(now, op, out),
-            In::Gone(lease) => self.end_early(now, lease, Ending::Gone, out),
+            In::Gone(lease) => self.end_early(now, lease, out),
             In::Blocked(lease, blocked) => {
                 if let Some(sequence) = self.sequence(lease) {
                     sequence.blocked = blocked;

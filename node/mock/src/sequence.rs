@@ -73,15 +73,6 @@ pub(crate) struct Chunk {
     pub(crate) pairs: u64,
 }
 
-/// How a sequence was ended from outside while a step that it takes part in runs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Ending {
-    /// The block manager aborted it.
-    Aborted,
-    /// Its reader left.
-    Gone,
-}
-
 pub(crate) struct Sequence {
     pub(crate) lease: LeaseId,
     sampling: Sampling,
@@ -118,7 +109,8 @@ pub(crate) struct Sequence {
     most: usize,
     pub(crate) started: bool,
     pub(crate) in_step: bool,
-    pub(crate) ending: Option<Ending>,
+    /// Its reader left during the running step.
+    pub(crate) gone: bool,
     pub(crate) blocked: bool,
     /// It rests until then.
     pub(crate) rests_until: Time,
@@ -169,7 +161,7 @@ impl Sequence {
             most: context.min(prompt.saturating_add(answer)),
             started: false,
             in_step: false,
-            ending: None,
+            gone: false,
             blocked: false,
             rests_until: Time::ZERO,
             held: Vec::new(),

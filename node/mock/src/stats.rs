@@ -15,7 +15,7 @@ pub struct Stats {
     pub refused: u64,
     /// Sequences that ended with `Finished`, cancelled ones not among them.
     pub finished: u64,
-    /// Sequences that were aborted or whose reader left.
+    /// Sequences whose reader left.
     pub cancelled: u64,
     /// Sequences that failed in a restart.
     pub failed: u64,

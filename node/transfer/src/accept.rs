@@ -94,10 +94,7 @@ fn alpn_of(connection: &Connection) -> Option<Alpn> {
 /// Serves a member's streams until its connection ends or it is no member any more.
 async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: NodeId) {
     match hello::as_quic_server(&inner, &connection, peer).await {
-        Ok(hello) => {
-            inner.paths.readmit(&peer);
-            inner.host.greeted(&hello);
-        }
+        Ok(()) => inner.paths.readmit(&peer),
         Err(e) => {
             return tracing::info!(
                 "handshake with {peer:?} at {} failed: {e}",

@@ -84,7 +84,7 @@ pub(crate) async fn as_quic_server(
     inner: &Inner,
     connection: &Connection,
     node: NodeId,
-) -> Result<Hello, TransferError> {
+) -> Result<(), TransferError> {
     let accepting = tokio::time::timeout(inner.limits.first_frame, connection.accept_bi());
     let heard = match accepting.await {
         Ok(Ok(halves)) => as_server(inner, &mut Stream::from(halves), node).await,
@@ -97,13 +97,13 @@ pub(crate) async fn as_quic_server(
     heard
 }
 
-/// Hears the Hello of a member that connected, answers it, and returns it. On error the connection
+/// Hears the Hello of a member that connected, and answers it. On error the connection
 /// is to be closed with the reason.
 pub(crate) async fn as_server(
     inner: &Inner,
     stream: &mut Stream,
     node: NodeId,
-) -> Result<Hello, TransferError> {
+) -> Result<(), TransferError> {
     let ours = inner.hello();
     let Stream { send, recv } = stream;
     let mut reader = FrameReader::new(recv);
@@ -120,7 +120,7 @@ pub(crate) async fn as_server(
             let _ = tokio::time::timeout(LAST_WORDS, send.arrived()).await;
         }
     }
-    checked.map(|()| theirs)
+    checked
 }
 
 fn check(inner: &Inner, ours: &Hello, theirs: &Hello, node: NodeId) -> Result<(), TransferError> {

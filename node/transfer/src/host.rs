@@ -7,7 +7,6 @@ use protocol::block::SignedDigest;
 use protocol::card::BlobDigest;
 use protocol::id::NodeId;
 use protocol::wire::blocks::BlocksRequest;
-use protocol::wire::handshake::Hello;
 use protocol::wire::join::{JoinAnswer, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use std::any::Any;
@@ -20,9 +19,6 @@ pub trait Host: Send + Sync + 'static {
     /// Asked in the TLS handshake, for each stream, and for the producer of each fetched block, so
     /// it must be quick.
     fn is_member(&self, node: &NodeId) -> bool;
-
-    /// A member's first words on a new connection to us; its certificate has been checked.
-    fn greeted(&self, _hello: &Hello) {}
 
     /// A stranger asks to join. Its key is the one of its TLS session; the proofs of both sides
     /// are over `exporter`.

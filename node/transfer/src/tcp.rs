@@ -152,10 +152,7 @@ async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr
     };
     let mut stream = opened.split(&Cut::never());
     match hello::as_server(inner, &mut stream, peer).await {
-        Ok(hello) => {
-            inner.paths.readmit(&peer);
-            inner.host.greeted(&hello);
-        }
+        Ok(()) => inner.paths.readmit(&peer),
         Err(e) => return tracing::info!("handshake with {peer:?} at {from} failed: {e}"),
     }
     let limits = &inner.limits;

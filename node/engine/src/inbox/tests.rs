@@ -30,7 +30,7 @@ fn jobs_are_bounded_and_operations_are_not() {
     }
     let full = |inbox: &Inbox| inbox.submit(job()).map_err(|(_, full)| full);
     assert_eq!(full(&inbox), Err(true));
-    inbox.perform(EngineOp::Abort { lease: LeaseId(1) });
+    inbox.perform(EngineOp::Missed { lease: LeaseId(1), index: 0 });
     let mut commands = VecDeque::new();
     assert!(inbox.take(&mut commands));
     assert_eq!(commands.len(), JOBS_MAX + 1);
@@ -46,7 +46,7 @@ fn a_closed_inbox_keeps_what_it_has_and_takes_no_more() {
     assert!(inbox.submit(job()).is_ok());
     inbox.close();
     assert_eq!(inbox.submit(job()).map_err(|(_, full)| full), Err(false));
-    inbox.perform(EngineOp::Abort { lease: LeaseId(1) });
+    inbox.perform(EngineOp::Missed { lease: LeaseId(1), index: 0 });
     let mut commands = VecDeque::new();
     assert!(!inbox.take(&mut commands));
     assert_eq!(commands.len(), 1);
@@ -65,7 +65,7 @@ fn waiting_ends_with_a_command_from_another_thread() {
             other.take(&mut commands);
         }
     });
-    inbox.perform(EngineOp::Abort { lease: LeaseId(1) });
+    inbox.perform(EngineOp::Missed { lease: LeaseId(1), index: 0 });
     assert!(waiter.join().is_ok());
     // Nothing is here: the time is what ends the wait.
     inbox.wait(Some(Instant::now()));

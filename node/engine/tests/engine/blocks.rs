@@ -4,7 +4,7 @@ use crate::house::{House, LATER, Reference, TINY, references};
 use protocol::block::{ContentDigest, Generation, SlotRef};
 use protocol::hash::Token;
 use protocol::op::{Arriving, ArrivingFrom, Copied, EngineEvent, EngineOp, LeaseId, OpId};
-use protocol::prompt::{FinishReason, PromptSources, StreamItem};
+use protocol::prompt::PromptSources;
 use protocol::time::Time;
 
 /// A prompt of 333 tokens: 20 whole blocks.
@@ -104,13 +104,6 @@ fn operations_that_come_before_their_job_are_kept() {
     let answer = ask.submit().answer();
     assert_eq!(answer.tokens, reference.output());
     assert_eq!(answer.started.prompt.dram, 19 * 16);
-
-    let ask = house.ask(&reference.prompt(), 24);
-    engine::Engine::perform(house.engine(), EngineOp::Abort { lease: ask.lease });
-    let mut stream = ask.submit();
-    let Some(StreamItem::Finished(finish)) = stream.next() else { panic!("not ended") };
-    assert_eq!(finish.reason, FinishReason::Cancelled);
-    stream.wait_released();
 }
 
 /// Has the third block of a prompt refused because its bytes are others.

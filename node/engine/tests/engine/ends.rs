@@ -3,8 +3,8 @@
 use crate::house::{House, LATER, TINY};
 use engine::{EmbeddedConfig, Health};
 use protocol::hash::Token;
-use protocol::op::{Arriving, ArrivingFrom, EngineEvent, EngineOp, LeaseId};
-use protocol::prompt::{FinishReason, Refusal, StreamItem};
+use protocol::op::{Arriving, ArrivingFrom, EngineEvent, LeaseId};
+use protocol::prompt::{Refusal, StreamItem};
 use std::sync::Arc;
 
 fn prompt(tokens: u32) -> Vec<Token> {
@@ -50,30 +50,15 @@ fn a_reader_that_leaves_during_the_prompt_or_the_wait_frees_its_slots() {
 }
 
 #[test]
-fn an_abort_ends_the_stream_and_frees_its_slots() {
-    let house = House::tiny();
-    let mut stream = house.ask(&prompt(40), 3_000).submit();
-    let Some(StreamItem::Started(_)) = stream.next() else { panic!("not started") };
-    house.engine().perform(EngineOp::Abort { lease: stream.lease });
-    let last = std::iter::from_fn(|| stream.next()).last();
-    let Some(StreamItem::Finished(finish)) = last else { panic!("{last:?}") };
-    assert_eq!(finish.reason, FinishReason::Cancelled);
-    assert!(finish.output_tokens < 3_000);
-    stream.wait_released();
-    check_quiet(&house, stream.lease);
-}
-
-#[test]
 fn a_waiting_job_can_be_aborted() {
     let house = House::start(&TINY, |config| EmbeddedConfig { max_batch: 1, ..config });
     let mut ask = house.ask(&prompt(20), 3_000);
     ask.channel = 1;
     let first = ask.submit();
     let mut second = house.ask(&prompt(20), 10).submit();
-    house.engine().perform(EngineOp::Abort { lease: second.lease });
-    let Some(StreamItem::Finished(finish)) = second.next() else { panic!("not ended") };
-    assert_eq!((finish.reason, finish.output_tokens), (FinishReason::Cancelled, 0));
+    second.items.close();
     second.wait_released();
+    assert_eq!(second.next(), None);
     drop(first);
 }
 

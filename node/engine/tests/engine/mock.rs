@@ -145,12 +145,7 @@ fn slow_readers_wait_and_readers_that_leave_free_their_slots() {
 fn aborts_and_refusals() {
     let house = house();
     let mut stream = house.ask(&prompt(40), 100_000).submit();
-    house.engine().perform(EngineOp::Abort { lease: stream.lease });
-    while let Some(item) = stream.next() {
-        if let StreamItem::Finished(finish) = item {
-            assert_eq!(finish.reason, FinishReason::Cancelled);
-        }
-    }
+    stream.items.close();
     stream.wait_released();
     let refused = |tokens: Vec<Token>| house.ask(&tokens, 1).try_submit().err().unwrap();
     assert!(matches!(refused(vec![]), Refusal::Failed(_)));

@@ -1,7 +1,6 @@
 //! Operations of the block manager.
 
 use super::{Engine, Import};
-use crate::sequence::Ending;
 use crate::{Out, Pattern};
 use protocol::op::{Copied, EngineEvent, EngineOp, OpId};
 use protocol::time::Time;
@@ -12,8 +11,7 @@ impl Engine {
             EngineOp::Export { .. } => None,
             EngineOp::Import { lease, .. }
             | EngineOp::Missed { lease, .. }
-            | EngineOp::Grant { lease, .. }
-            | EngineOp::Abort { lease } => Some(*lease),
+            | EngineOp::Grant { lease, .. } => Some(*lease),
         };
         if let Some(lease) = lease
             && !self.places.contains_key(&lease)
@@ -61,7 +59,6 @@ impl Engine {
                     sequence.grant(&slots, now);
                 }
             }
-            EngineOp::Abort { lease } => self.end_early(now, lease, Ending::Aborted, out),
         }
     }
 

@@ -163,11 +163,11 @@ impl Engine {
             seal(sequence, &mut self.slots, &mut self.stats, out);
             let token = sequence.ends_with(chunk.last).then(|| sequence.choose(&self.config));
             let last = token.and_then(|token| deliver(now, sequence, token, out));
-            let ending = sequence.ending;
-            match (last, ending) {
+            let gone = sequence.gone;
+            match (last, gone) {
                 (Some((reason, hidden)), _) => self.finish(now, place, reason, hidden, out),
-                (None, Some(ending)) => self.end_as(now, place, ending, out),
-                (None, None) => {}
+                (None, true) => self.cancel(now, place, out),
+                (None, false) => {}
             }
         }
     }

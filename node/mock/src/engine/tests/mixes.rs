@@ -97,7 +97,6 @@ enum Act {
     Broken {
         length: usize,
     },
-    Abort(usize),
     Gone(usize),
     Blocked(usize, bool),
     Generous(bool),
@@ -114,8 +113,7 @@ fn act() -> impl Strategy<Value = Act> {
             Act::Submit { seed, length, max_tokens, priority, awaits, script }
         }),
         1 => (0usize..1100).prop_map(|length| Act::Broken { length }),
-        2 => any::<usize>().prop_map(Act::Abort),
-        1 => any::<usize>().prop_map(Act::Gone),
+        3 => any::<usize>().prop_map(Act::Gone),
         2 => any::<(usize, bool)>().prop_map(|(which, on)| Act::Blocked(which, on)),
         2 => any::<bool>().prop_map(Act::Generous),
         3 => (any::<usize>(), 0u32..4, any::<bool>()).prop_map(|(w, i, ok)| Act::Import(w, i, ok)),
@@ -156,11 +154,6 @@ fn play(acts: &[Act]) -> (Rig, Vec<Job>, Vec<LeaseId>) {
                 job.prompt = if length > 500 { tokens(1, 1_000) } else { Vec::new() }.into();
                 rig.submit(job.clone());
                 jobs.push(job);
-            }
-            Act::Abort(which) => {
-                if let Some(job) = pick(&jobs, which) {
-                    rig.input(In::Op(EngineOp::Abort { lease: job.grant.lease }));
-                }
             }
             Act::Gone(which) => {
                 if let Some(job) = pick(&jobs, which) {
