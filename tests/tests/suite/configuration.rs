@@ -49,7 +49,7 @@ fn wrong_configuration_files() {
     bench.run(&start).refused_with(1, &["nvme.mib", "disk"]);
     bench.run("start --config absent.toml --data-dir data").refused_with(2, &["absent.toml"]);
     let endless = bench.run("start --config /dev/zero --data-dir data");
-    endless.refused_with(2, &["/dev/zero", "longer than"]);
+    endless.refused_with(2, &["/dev/zero", "larger than"]);
     assert!(!bench.path("data").exists(), "nothing was made");
 }
 

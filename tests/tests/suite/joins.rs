@@ -138,7 +138,7 @@ async fn a_copied_data_folder_is_found_out() {
         assert_eq!(exit.code(), Some(1));
         cluster.fleet.node(1).log_tail()
     };
-    assert!(log.contains("error: another live process has this node's identity"), "{log}");
+    assert!(log.contains("error: another running process has this node's identity"), "{log}");
     assert!(log.contains("help: ") && log.contains("--new-identity"), "{log}");
     // The rest of the cluster serves.
     cluster.answer(&cluster.bound(0, "Hello", "salt")).await;

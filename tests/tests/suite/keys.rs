@@ -37,7 +37,7 @@ async fn keys_let_in_and_a_changed_file_is_read_again() {
     // A file that says nonsense changes nothing; one that is right does.
     write(&file, "[[tenant]]\nname = 5\n", 0o600);
     eventually("the wrong file is told of", async || {
-        fleet.node(0).log_tail().contains("the former stay good").then_some(())
+        fleet.node(0).log_tail().contains("the previous keys remain valid").then_some(())
     })
     .await;
     assert_eq!(status(&url, first).await, 200);
@@ -78,9 +78,9 @@ fn a_wrong_file_of_keys_is_refused_in_words_without_its_keys() {
             0o600,
             "unknown field `keyz`",
         ),
-        (format!("[[tenant]]\nname = \"a b\"\nkeys = [\"{secret}\"]\n"), 0o600, "`a b` is no name"),
+        (format!("[[tenant]]\nname = \"a b\"\nkeys = [\"{secret}\"]\n"), 0o600, "`a b` is not a valid tenant name"),
         ("[[tenant]]\nname = \"a\"\nkeys = [\"short\"]\n".into(), 0o600, "16 or more"),
-        (format!("[[tenant]]\nname = \"a\"\nkeys = [\"{secret}\"]\n"), 0o640, "others may read"),
+        (format!("[[tenant]]\nname = \"a\"\nkeys = [\"{secret}\"]\n"), 0o640, "other users can read"),
     ] {
         write(&file, &text, mode);
         let start = format!("start --engine mock --config {config} --data-dir d {}", free_ports());

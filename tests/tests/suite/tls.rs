@@ -74,7 +74,7 @@ async fn the_api_speaks_tls_under_the_certificate_of_the_day() {
 
     bench.file("chain.pem", "no certificate");
     eventually("the wrong file is told of", async || {
-        node.stderr().contains("the former stays in use").then_some(())
+        node.stderr().contains("the previous one stays in use").then_some(())
     })
     .await;
     assert!(live(port, first.cert.der()).await.is_ok());
@@ -99,8 +99,8 @@ fn wrong_settings_of_tls_are_refused_in_words() {
         ("chain.pem", Some("key.pem"), false, 2, "listener of their own"),
         ("nowhere.pem", Some("key.pem"), true, 1, "nowhere.pem"),
         ("key.pem", Some("key.pem"), true, 1, "no certificate"),
-        ("chain.pem", Some("open.pem"), true, 1, "others may read the TLS key"),
-        ("chain.pem", Some("other.pem"), true, 1, "does not go with"),
+        ("chain.pem", Some("open.pem"), true, 1, "other users can read the TLS key"),
+        ("chain.pem", Some("other.pem"), true, 1, "does not match"),
     ];
     for (chain, key, with_admin, code, words) in cases {
         let key = key.map(|key| format!("tls_key = {key:?}\n")).unwrap_or_default();
