@@ -93,14 +93,6 @@ pub enum ModelError {
         /// What is wrong, with the line.
         detail: String,
     },
-    /// A tensor's bytes could not be turned into a tensor.
-    #[error("the tensor {name} cannot be read: {detail}")]
-    Tensor {
-        /// The tensor.
-        name: String,
-        /// What candle said.
-        detail: String,
-    },
 }
 
 impl ModelError {

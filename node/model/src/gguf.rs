@@ -8,7 +8,7 @@ mod cursor;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use candle_core::quantized::GgmlDType;
+use crate::dtype::Dtype;
 use cursor::Cursor;
 use std::collections::BTreeMap;
 
@@ -71,7 +71,7 @@ impl Value {
 /// One tensor, checked to lie inside the file.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct TensorInfo {
-    pub(crate) dtype: GgmlDType,
+    pub(crate) dtype: Dtype,
     /// Slowest dimension first, as everywhere but in the file itself.
     pub(crate) shape: Vec<usize>,
     /// First byte, from the start of the file.
@@ -277,21 +277,21 @@ fn shape(at: &mut Cursor<'_>, name: &str) -> Result<Vec<usize>, GgufError> {
 
 /// Numbers of tensor types in the specification. The types 9 and 15 exist only during
 /// computation, the others that are missing here cannot be decoded.
-fn dtype(code: u32, name: &str) -> Result<GgmlDType, GgufError> {
+fn dtype(code: u32, name: &str) -> Result<Dtype, GgufError> {
     Ok(match code {
-        0 => GgmlDType::F32,
-        1 => GgmlDType::F16,
-        2 => GgmlDType::Q4_0,
-        3 => GgmlDType::Q4_1,
-        6 => GgmlDType::Q5_0,
-        7 => GgmlDType::Q5_1,
-        8 => GgmlDType::Q8_0,
-        10 => GgmlDType::Q2K,
-        11 => GgmlDType::Q3K,
-        12 => GgmlDType::Q4K,
-        13 => GgmlDType::Q5K,
-        14 => GgmlDType::Q6K,
-        30 => GgmlDType::BF16,
+        0 => Dtype::F32,
+        1 => Dtype::F16,
+        2 => Dtype::Q4_0,
+        3 => Dtype::Q4_1,
+        6 => Dtype::Q5_0,
+        7 => Dtype::Q5_1,
+        8 => Dtype::Q8_0,
+        10 => Dtype::Q2K,
+        11 => Dtype::Q3K,
+        12 => Dtype::Q4K,
+        13 => Dtype::Q5K,
+        14 => Dtype::Q6K,
+        30 => Dtype::BF16,
         other => {
             let field = format!("the type of the tensor {name}");
             const SUPPORTED: &str =
@@ -303,7 +303,7 @@ fn dtype(code: u32, name: &str) -> Result<GgmlDType, GgufError> {
 
 fn place(
     shape: Vec<usize>,
-    dtype: GgmlDType,
+    dtype: Dtype,
     offset: u64,
     data: u64,
     alignment: u64,
@@ -312,14 +312,14 @@ fn place(
 ) -> Result<TensorInfo, GgufError> {
     let broken = |detail: String| GgufError::Broken(format!("the tensor {name} {detail}"));
     let row = shape.last().copied().unwrap_or(0);
-    if !row.is_multiple_of(dtype.block_size()) {
+    if !row.is_multiple_of(dtype.block_weights()) {
         return Err(broken(format!("has rows of {row}, not whole blocks of {dtype:?}")));
     }
     if !offset.is_multiple_of(alignment) {
         return Err(broken(format!("begins at {offset}, not a multiple of {alignment}")));
     }
     let elements = shape.iter().try_fold(1usize, |product, size| product.checked_mul(*size));
-    let len = elements.and_then(|n| (n / dtype.block_size()).checked_mul(dtype.type_size()));
+    let len = elements.and_then(|n| (n / dtype.block_weights()).checked_mul(dtype.block_bytes()));
     let start = data.checked_add(offset);
     let end = start.zip(len).and_then(|(start, len)| start.checked_add(len as u64));
     let too_large = || broken(format!("has the impossible shape {shape:?}"));

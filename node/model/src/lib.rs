@@ -9,6 +9,7 @@
 //! no HTTP, and reads no clock: the date that templates may ask for is handed in.
 
 mod config;
+mod dtype;
 mod error;
 mod fields;
 mod folder;

@@ -6,6 +6,7 @@ mod tests;
 
 use crate::ModelError;
 use crate::config::{self, FromTensors, ModelConfig};
+use crate::dtype::Dtype;
 use crate::fields::Fields;
 use crate::folder::{Folder, not_a_model};
 use crate::gguf::{Header, TensorInfo, Value};
@@ -14,7 +15,6 @@ use crate::processor::Processor;
 use crate::template::{ChatTemplate, Date};
 use crate::tokenizer::{self, Tokenizer};
 use crate::weights::{self, Opened, Weights};
-use candle_core::quantized::GgmlDType;
 use protocol::card::{BlobDigest, ModelCard};
 use protocol::hash::{HASH_VERSION, RoutingNamespace, Token};
 use std::fs;
@@ -308,7 +308,7 @@ fn rows(info: &TensorInfo) -> Option<usize> {
 
 /// The values of a tensor of f32; empty for any other type, which the caller refuses by its count.
 fn floats(info: &TensorInfo, file: &[u8]) -> Vec<f32> {
-    if info.dtype != GgmlDType::F32 {
+    if info.dtype != Dtype::F32 {
         return Vec::new();
     }
     let bytes = file.get(info.start..).and_then(|tail| tail.get(..info.len)).unwrap_or_default();

@@ -127,6 +127,8 @@ impl ChatTemplate {
         if request.messages.is_empty() {
             return Err(TemplateError::Empty);
         }
+        // The whole history is rendered on every turn. Reusing earlier output is safe only for a
+        // template that just appends, and Qwen3's reads all messages first.
         let messages = fold::messages(request, &self.skills)?;
         let mut length = 0;
         let mut value = |(index, message): fold::Folded<'_>| {

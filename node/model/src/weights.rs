@@ -11,22 +11,11 @@ mod tests;
 
 pub(crate) use open::{Opened, gguf_error, map};
 
-use crate::{ModelConfig, ModelError};
-use candle_core::quantized::{GgmlDType, QStorage, QTensor};
-use candle_core::{Device, Tensor};
+use crate::ModelConfig;
+use crate::dtype::Dtype;
 use kernels::MappedFile;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-
-/// How the elements of a tensor are stored.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stored {
-    F32,
-    F16,
-    BF16,
-    /// Blocks of a quantised GGUF type.
-    Blocks(GgmlDType),
-}
 
 /// One tensor's place, inside its file for certain.
 #[derive(Clone, PartialEq, Debug)]
@@ -34,7 +23,7 @@ struct Entry {
     file: usize,
     start: usize,
     len: usize,
-    stored: Stored,
+    dtype: Dtype,
     shape: Vec<usize>,
     /// Heads whose rows are to be brought back from llama.cpp's interleaved order.
     interleaved_heads: Option<usize>,
@@ -67,39 +56,11 @@ impl Weights {
         self.entries.keys().map(String::as_str)
     }
 
-    /// The tensor in f32 on the CPU; quantised ones are dequantised. With tied embeddings
-    /// `lm_head.weight` is the embedding. The decoder's tensors were checked at open; any other
-    /// name that is not there is an error.
-    pub fn tensor(&self, name: &str) -> Result<Tensor, ModelError> {
-        let failed = |detail: String| ModelError::Tensor { name: name.to_owned(), detail };
-        let entry =
-            self.entry(name).ok_or_else(|| failed("the model has no such tensor".into()))?;
-        let bytes = self.bytes(entry);
-        let candle = |e: candle_core::Error| failed(e.to_string());
-        let values: Vec<f32> = match entry.stored {
-            Stored::F32 => words(&bytes, f32::from_le_bytes),
-            Stored::F16 => words(&bytes, |word| half::f16::from_le_bytes(word).to_f32()),
-            Stored::BF16 => words(&bytes, |word| half::bf16::from_le_bytes(word).to_f32()),
-            Stored::Blocks(dtype) => {
-                let quantised = blocks(&bytes, dtype, &entry.shape).map_err(candle)?;
-                return quantised.dequantize(&Device::Cpu).map_err(candle);
-            }
-        };
-        Tensor::from_vec(values, entry.shape.as_slice(), &Device::Cpu).map_err(candle)
-    }
-
-    /// The tensor in its quantised form, when it has one (GGUF block types).
-    pub fn qtensor(&self, name: &str) -> Option<QTensor> {
+    /// The tensor's values in f32, row by row. With tied embeddings `lm_head.weight` is the
+    /// embedding. The decoder's tensors and their shapes were checked at open.
+    pub fn tensor(&self, name: &str) -> Option<Vec<f32>> {
         let entry = self.entry(name)?;
-        let Stored::Blocks(dtype) = entry.stored else {
-            return None;
-        };
-        blocks(&self.bytes(entry), dtype, &entry.shape).ok()
-    }
-
-    /// Bytes of all tensors as stored.
-    pub fn stored_bytes(&self) -> u64 {
-        self.entries.values().map(|entry| entry.len as u64).sum()
+        Some(entry.dtype.to_f32(&self.bytes(entry)))
     }
 
     fn entry(&self, name: &str) -> Option<&Entry> {
@@ -129,7 +90,12 @@ impl Weights {
         }
         for (name, entry) in &self.entries {
             framed(&mut hasher, name.as_bytes());
-            framed(&mut hasher, format!("{:?} {:?}", entry.stored, entry.shape).as_bytes());
+            let Entry { dtype, shape, .. } = entry;
+            let form = match dtype.block_weights() {
+                1 => format!("{dtype:?} {shape:?}"),
+                _ => format!("Blocks({dtype:?}) {shape:?}"),
+            };
+            framed(&mut hasher, form.as_bytes());
             framed(&mut hasher, self.raw(entry));
         }
         *hasher.finalize().as_bytes()
@@ -139,23 +105,4 @@ impl Weights {
 fn framed(hasher: &mut blake3::Hasher, bytes: &[u8]) {
     hasher.update(&(bytes.len() as u64).to_le_bytes());
     hasher.update(bytes);
-}
-
-fn words<const N: usize>(bytes: &[u8], read: impl Fn([u8; N]) -> f32) -> Vec<f32> {
-    let word = |chunk: &[u8]| chunk.try_into().map(&read).unwrap_or_default();
-    bytes.chunks_exact(N).map(word).collect()
-}
-
-/// candle insists on aligned blocks, and files are only promised to align to eight bytes.
-fn blocks(bytes: &[u8], dtype: GgmlDType, shape: &[usize]) -> candle_core::Result<QTensor> {
-    const ALIGN: usize = 8;
-    let aligned: Cow<'_, [u8]> = if bytes.as_ptr().align_offset(ALIGN) == 0 {
-        Cow::Borrowed(bytes)
-    } else {
-        Cow::Owned(bytes.to_vec())
-    };
-    if aligned.as_ptr().align_offset(ALIGN) != 0 {
-        candle_core::bail!("the allocator gave memory that is not aligned to {ALIGN} bytes");
-    }
-    QTensor::new(QStorage::from_data(aligned, &Device::Cpu, dtype)?, shape)
 }

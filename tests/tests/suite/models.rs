@@ -9,16 +9,13 @@ pub(crate) fn tiny() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/tiny-qwen3")
 }
 
-/// The newcomer's model; none, with the reason printed, where it was not fetched.
+/// The default model; none, with the reason printed, where it was not downloaded.
 pub(crate) fn smollm2() -> Option<PathBuf> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
-    let model = cache.or(home)?.join("dynamo-node/models/SmolLM2-135M-Instruct.Q4_1.gguf");
-    if model.exists() {
-        return Some(model);
+    let model = std::env::var_os("DYNAMO_TEST_MODEL").map(PathBuf::from);
+    if model.is_none() {
+        println!("SKIPPED: DYNAMO_TEST_MODEL is not set (`./dev test` sets it)");
     }
-    println!("SKIPPED: {} is missing (`./dev setup` fetches it)", model.display());
-    None
+    model
 }
 
 const HIDDEN: usize = 64;

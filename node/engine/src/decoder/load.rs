@@ -20,6 +20,8 @@ pub(crate) fn load(
             what: format!("a head dimension of {}, not a multiple of {BLOCK}", config.head_dim),
         });
     }
+    // Weights are dequantised once. A quantised product (candle's, default build) took 364 µs
+    // against 34 µs in f32 for one row of 576×1536, and 24 ms against 0.45 ms for 64 rows.
     let layers = (0..config.layers).map(|index| layer(config, weights, index));
     let head = floats(weights, "lm_head.weight")?;
     let embedding = match config.tie_word_embeddings {
@@ -64,7 +66,6 @@ fn layer(config: &ModelConfig, weights: &Weights, index: usize) -> Result<Layer,
 }
 
 fn floats(weights: &Weights, name: &str) -> Result<Vec<f32>, EngineError> {
-    let failed = |detail: String| EngineError::Weights { name: name.to_owned(), detail };
-    let tensor = weights.tensor(name).map_err(|e| failed(e.to_string()))?;
-    tensor.flatten_all().and_then(|flat| flat.to_vec1()).map_err(|e| failed(e.to_string()))
+    let detail = "the model has no such tensor".to_owned();
+    weights.tensor(name).ok_or_else(|| EngineError::Weights { name: name.to_owned(), detail })
 }

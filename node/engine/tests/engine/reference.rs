@@ -8,7 +8,6 @@ use model::Model;
 use protocol::id::NodeId;
 use protocol::op::{Arriving, ArrivingFrom};
 use protocol::prompt::{FinishReason, PromptSources};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Whole blocks of a prompt that may be reused: one token is always computed.
@@ -101,16 +100,11 @@ fn the_tiny_model_equals_its_reference_batched() {
 }
 
 fn smollm2() -> Option<Arc<Model>> {
-    let path = match std::env::var_os("DYNAMO_TEST_MODEL") {
-        Some(path) => PathBuf::from(path),
-        None => Path::new(&std::env::var_os("HOME")?)
-            .join(".cache/dynamo-node/models/SmolLM2-135M-Instruct.Q4_1.gguf"),
-    };
-    if !path.exists() {
-        eprintln!("skipped: {} is not there (set DYNAMO_TEST_MODEL)", path.display());
+    let Some(path) = std::env::var_os("DYNAMO_TEST_MODEL") else {
+        println!("SKIPPED: DYNAMO_TEST_MODEL is not set (`./dev test` sets it)");
         return None;
-    }
-    Some(Arc::new(Model::open(&path).expect("the model opens")))
+    };
+    Some(Arc::new(Model::open(path.as_ref()).expect("the model opens")))
 }
 
 /// All with `DYNAMO_TEST_FULL`; otherwise five short ones and the longest.

@@ -1,5 +1,5 @@
 use super::{GgufError, Header, Value};
-use candle_core::quantized::GgmlDType;
+use crate::dtype::Dtype;
 
 /// Writes GGUF files for tests.
 #[derive(Default, Clone)]
@@ -111,10 +111,10 @@ fn reads_what_was_written() {
     assert_eq!(header.metadata["numbers"], numbers);
     assert_eq!(header.metadata["list"].array().unwrap()[1].text(), Some("bc"));
     let x = &header.tensors["x.weight"];
-    assert_eq!((x.shape.as_slice(), x.dtype, x.len), ([2, 3].as_slice(), GgmlDType::F32, 24));
+    assert_eq!((x.shape.as_slice(), x.dtype, x.len), ([2, 3].as_slice(), Dtype::F32, 24));
     assert_eq!(&bytes[x.start..x.start + 4], 1.0f32.to_le_bytes());
     let q = &header.tensors["q.weight"];
-    assert_eq!((q.dtype, q.len), (GgmlDType::Q8_0, 34));
+    assert_eq!((q.dtype, q.len), (Dtype::Q8_0, 34));
     assert_eq!(bytes[q.start..q.start + q.len], [7; 34]);
     assert!(!header.scalars().contains_key("list"));
 }

@@ -54,8 +54,8 @@ fn the_tiny_model() {
     let end = |text| model.tokenizer().token(text).unwrap();
     assert_eq!(model.stop_tokens(), [end("<|endoftext|>"), end("<|im_end|>")]);
     let query = model.weights().tensor("model.layers.1.self_attn.q_proj.weight").unwrap();
-    assert_eq!(query.dims(), [128, 64]);
-    let spread = query.sqr().unwrap().mean_all().unwrap().to_scalar::<f32>().unwrap();
+    assert_eq!(query.len(), 128 * 64);
+    let spread = query.iter().map(|x| x * x).sum::<f32>() / query.len() as f32;
     assert!((0.2..0.4).contains(&spread.sqrt()), "{spread}");
     assert!(model.template().renders_tools());
     assert_eq!(model.routing(), Model::open(&fixtures().join("tiny-qwen3")).unwrap().routing());

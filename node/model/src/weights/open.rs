@@ -1,11 +1,11 @@
 //! Files to entries: safetensors and GGUF.
 
-use super::{Entry, Stored, Weights, names};
+use super::{Entry, Weights, names};
+use crate::dtype::Dtype;
 use crate::gguf::{GgufError, Header};
 use crate::{Arch, ModelConfig, ModelError};
-use candle_core::quantized::GgmlDType;
 use kernels::MappedFile;
-use safetensors::{Dtype, SafeTensors};
+use safetensors::SafeTensors;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -39,10 +39,10 @@ impl Opened {
             SafeTensors::read_metadata(bytes).map_err(|e| damaged(format!("its header: {e}")))?;
         let data = header.saturating_add(8); // the header follows its own length
         for (name, info) in metadata.tensors() {
-            let stored = match info.dtype {
-                Dtype::F32 => Stored::F32,
-                Dtype::F16 => Stored::F16,
-                Dtype::BF16 => Stored::BF16,
+            let dtype = match info.dtype {
+                safetensors::Dtype::F32 => Dtype::F32,
+                safetensors::Dtype::F16 => Dtype::F16,
+                safetensors::Dtype::BF16 => Dtype::BF16,
                 // Buffers that decoders do not use may have any type.
                 _ if !name.ends_with(".weight") => continue,
                 other => {
@@ -54,7 +54,7 @@ impl Opened {
             let (from, to) = info.data_offsets;
             let within = data + to <= bytes.len() && from <= to;
             let elements = info.shape.iter().try_fold(1usize, |n, size| n.checked_mul(*size));
-            let width = if stored == Stored::F32 { 4 } else { 2 };
+            let width = dtype.block_bytes();
             if !within || elements.and_then(|n| n.checked_mul(width)) != Some(to - from) {
                 return Err(damaged(format!("the tensor {name} does not lie inside the file")));
             }
@@ -62,7 +62,7 @@ impl Opened {
                 file: index,
                 start: data + from,
                 len: to - from,
-                stored,
+                dtype,
                 shape: info.shape.clone(),
                 interleaved_heads: None,
             };
@@ -81,15 +81,9 @@ impl Opened {
             let Some(name) = names::hugging_face_name(name) else {
                 continue;
             };
-            let stored = match info.dtype {
-                GgmlDType::F32 => Stored::F32,
-                GgmlDType::F16 => Stored::F16,
-                GgmlDType::BF16 => Stored::BF16,
-                dtype => Stored::Blocks(dtype),
-            };
             let shape = info.shape.clone();
-            let (start, len) = (info.start, info.len);
-            let entry = Entry { file: 0, start, len, stored, shape, interleaved_heads: None };
+            let (start, len, dtype) = (info.start, info.len, info.dtype);
+            let entry = Entry { file: 0, start, len, dtype, shape, interleaved_heads: None };
             entries.insert(name, entry);
         }
         Self { files: vec![file], entries }

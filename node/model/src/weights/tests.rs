@@ -75,10 +75,8 @@ fn all_float_types_become_f32() {
         let mut tensors = tensors(&config, dtype);
         tensors.insert("extra".into(), (dtype, vec![1, 2], bytes));
         let weights = open(&config, &tensors).unwrap();
-        let extra = weights.tensor("extra").unwrap();
-        assert_eq!(extra.to_vec2::<f32>().unwrap(), [[1.0, -2.0]]);
-        assert!(weights.qtensor("extra").is_none());
-        assert!(matches!(weights.tensor("nothing"), Err(ModelError::Tensor { .. })));
+        assert_eq!(weights.tensor("extra").unwrap(), [1.0, -2.0]);
+        assert_eq!(weights.tensor("nothing"), None);
     }
 }
 
@@ -115,11 +113,11 @@ fn tied_embeddings_answer_for_the_head() {
     assert!(!tensors.contains_key("lm_head.weight"));
     let tied = open(&config, &tensors).unwrap();
     assert!(tied.has("lm_head.weight"));
-    assert_eq!(tied.tensor("lm_head.weight").unwrap().dims(), [6, 32]);
+    assert_eq!(tied.tensor("lm_head.weight").unwrap().len(), 6 * 32);
     // Files sometimes carry a head all the same; it is not used.
     tensors.insert("lm_head.weight".into(), (Dtype::BF16, vec![1, 1], vec![0; 2]));
     let tied = open(&config, &tensors).unwrap();
-    assert_eq!(tied.tensor("lm_head.weight").unwrap().dims(), [6, 32]);
+    assert_eq!(tied.tensor("lm_head.weight").unwrap().len(), 6 * 32);
 }
 
 #[test]

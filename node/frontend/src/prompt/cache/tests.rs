@@ -126,17 +126,11 @@ fn a_long_prompt_is_refused_by_what_is_known_of_it() {
 /// The model that newcomers get, where it is there.
 #[test]
 fn a_real_tokenizer_may_be_cut_at_its_turns() {
-    let path = match std::env::var_os("DYNAMO_TEST_MODEL") {
-        Some(path) => std::path::PathBuf::from(path),
-        None => std::env::home_dir()
-            .unwrap()
-            .join(".cache/dynamo-node/models/SmolLM2-135M-Instruct.Q4_1.gguf"),
-    };
-    if !path.exists() {
-        println!("skipped: no model at {}", path.display());
+    let Some(path) = std::env::var_os("DYNAMO_TEST_MODEL") else {
+        println!("SKIPPED: DYNAMO_TEST_MODEL is not set (`./dev test` sets it)");
         return;
-    }
-    let model = model::Model::open(&path).unwrap();
+    };
+    let model = model::Model::open(path.as_ref()).unwrap();
     let model = model.processor();
     assert_eq!(cuts::turn_marker(model).as_deref(), Some("<|im_start|>"));
     let turn = "<|im_start|>user\n  What's 12345 + 世界🦀?\n\n<|im_end|>\n";

@@ -74,5 +74,5 @@ fn its_template_keeps_the_prefix_property_and_says_tools_in_words() {
 fn there_is_nothing_to_compute_with() {
     let model = Model::builtin().unwrap();
     assert_eq!(model.weights().names().count(), 0);
-    assert!(model.weights().tensor("model.embed_tokens.weight").is_err());
+    assert!(model.weights().tensor("model.embed_tokens.weight").is_none());
 }

@@ -89,8 +89,7 @@ fn llama() -> Writer {
 
 /// The first column of a tensor.
 fn column(model: &Model, name: &str) -> Vec<f32> {
-    let rows = model.weights().tensor(name).unwrap().to_vec2::<f32>().unwrap();
-    rows.iter().map(|row| row[0]).collect()
+    model.weights().tensor(name).unwrap().into_iter().step_by(HIDDEN).collect()
 }
 
 #[test]
@@ -106,14 +105,10 @@ fn llama_rows_come_back_into_halves() {
         .flat_map(|first| (0..8).map(move |pair| (first + 2 * pair) as f32))
         .collect();
     assert_eq!(column(&model, "model.layers.0.self_attn.q_proj.weight"), expected);
-    let quantised = model.weights().qtensor("model.layers.0.self_attn.q_proj.weight").unwrap();
-    let rows = quantised.dequantize(&candle_core::Device::Cpu).unwrap().to_vec2::<f32>().unwrap();
-    assert_eq!(rows.iter().map(|row| row[5]).collect::<Vec<_>>(), expected);
     // Values and all else stay.
     let plain: Vec<f32> = (0..16).map(|row| row as f32).collect();
     assert_eq!(column(&model, "model.layers.0.self_attn.v_proj.weight"), plain);
-    assert!(model.weights().qtensor("model.norm.weight").is_none());
-    assert_eq!(model.weights().tensor("lm_head.weight").unwrap().dims(), [257, 32]);
+    assert_eq!(model.weights().tensor("lm_head.weight").unwrap().len(), 257 * 32);
 }
 
 #[test]

@@ -1,40 +1,32 @@
-//! The newcomer's model, where it has been downloaded.
+//! The default model, where it has been downloaded.
+#![allow(clippy::disallowed_methods)] // the environment says where it is
 
 use super::super::Model;
 use super::{check_ids, check_reference};
 use crate::Arch;
 use protocol::hash::Token;
-use std::path::PathBuf;
-
-const FILE: &str = "SmolLM2-135M-Instruct.Q4_1.gguf";
-
-#[allow(clippy::disallowed_methods)] // a test asks where the model is
-fn path() -> Option<PathBuf> {
-    let set = std::env::var_os("DYNAMO_TEST_MODEL").map(PathBuf::from);
-    let cached = std::env::var_os("HOME")
-        .map(|home| PathBuf::from(home).join(".cache/dynamo-node/models").join(FILE));
-    let path = set.or(cached).filter(|path| path.is_file());
-    if path.is_none() {
-        println!("skipped: {FILE} is not there; set DYNAMO_TEST_MODEL to its path");
-    }
-    path
-}
 
 #[test]
 fn opens_and_tokenises_as_transformers() {
-    let Some(path) = path() else { return };
-    let model = Model::open(&path).unwrap();
-    assert_eq!(model.name(), "SmolLM2-135M-Instruct.Q4_1");
+    let Some(path) = std::env::var_os("DYNAMO_TEST_MODEL") else {
+        println!("SKIPPED: DYNAMO_TEST_MODEL is not set (`./dev test` sets it)");
+        return;
+    };
+    let model = Model::open(path.as_ref()).unwrap();
+    assert!(model.stop_tokens().contains(&Token(2)));
+    check(&model);
+}
+
+fn check(model: &Model) {
     let config = model.config();
     assert_eq!((config.arch, config.layers, config.hidden), (Arch::Llama, 30, 576));
     assert_eq!((config.heads, config.kv_heads, config.head_dim), (9, 3, 64));
     assert_eq!((config.vocab, config.max_position, config.rope_theta), (49_152, 8192, 1e5));
     assert!(config.tie_word_embeddings);
-    assert_eq!(model.stop_tokens(), [Token(0), Token(2)]);
     assert!(!model.template().renders_tools());
-    check_ids(&model, "smollm2");
-    check_reference(&model, "smollm2.json");
-    crate::processor::tests::agrees(&model);
+    check_ids(model, "smollm2");
+    check_reference(model, "smollm2.json");
+    crate::processor::tests::agrees(model);
     // Digits one by one: the vocabulary has no token of two.
     assert_eq!(model.tokenizer().encode("12", false).len(), 2);
 }
@@ -42,9 +34,15 @@ fn opens_and_tokenises_as_transformers() {
 /// First two values and the sum of single rows, as the gguf package of Python decodes them (query
 /// and key rows in Hugging Face's order).
 #[test]
-fn weights_are_those_that_python_reads() {
-    let Some(path) = path() else { return };
+fn the_q4_1_file_has_the_weights_that_python_reads() {
+    let file = ".cache/dynamo-node/models/SmolLM2-135M-Instruct.Q4_1.gguf";
+    let Some(path) = std::env::home_dir().map(|home| home.join(file)).filter(|p| p.exists()) else {
+        println!("SKIPPED: ~/{file} is not there");
+        return;
+    };
     let model = Model::open(&path).unwrap();
+    assert_eq!(model.stop_tokens(), [Token(0), Token(2)]);
+    check(&model);
     for (name, row, first, second, sum) in [
         ("model.layers.0.self_attn.q_proj.weight", 0, -0.096_313_48, 0.157_348_63, 1.007_263_2),
         ("model.layers.0.self_attn.q_proj.weight", 1, -0.159_179_69, 0.397_949_22, 4.223_083_5),
@@ -56,7 +54,8 @@ fn weights_are_those_that_python_reads() {
         ("model.layers.29.mlp.down_proj.weight", 575, -0.229_187_01, -0.039_123_54, -5.229_95),
     ] {
         let tensor = model.weights().tensor(name).unwrap();
-        let values = tensor.get(row).unwrap().to_vec1::<f32>().unwrap();
+        let width = if name.contains("down_proj") { 1536 } else { 576 };
+        let values = &tensor[row * width..][..width];
         assert!(
             (values[0] - first).abs() < 1e-6 && (values[1] - second).abs() < 1e-6,
             "{name} {row}"
