@@ -22,8 +22,9 @@ pub(crate) fn fault(error: &clap::Error) -> Option<Fault> {
     let mut paragraphs = text.split("\n\n");
     let message = paragraphs.next().unwrap_or_default().trim_start_matches("error: ");
     let tip = paragraphs.find_map(|paragraph| paragraph.trim().strip_prefix("tip: "));
-    let help =
-        tip.unwrap_or("`dynamo-node help` lists the verbs, `dynamo-node VERB --help` its options");
+    let help = tip.unwrap_or(
+        "`dynamo-node help` lists the commands, `dynamo-node COMMAND --help` their options",
+    );
     Some(Fault::usage(message, help.lines().next().unwrap_or_default()))
 }
 
@@ -36,12 +37,12 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The verbs.
+/// The commands.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Start the first node of a cluster, or a known member again.
+    /// Start the first node of a cluster, or restart a member.
     Start(NodeArgs),
-    /// Start a node that joins the cluster of PEER, or a known member again.
+    /// Start a node that joins the cluster of PEER, or restart a member.
     Join(JoinArgs),
     /// Show the nodes of the cluster.
     Status(StatusArgs),
@@ -51,38 +52,56 @@ pub(crate) enum Command {
     Ticket(ClientArgs),
     /// Make a join token and write it to a file (mode 0600).
     Token(TokenArgs),
-    /// Ask the router.
+    /// Inspect routing decisions.
     Route {
         /// What to ask.
         #[command(subcommand)]
         command: RouteCommand,
     },
-    /// Say why a request's prompt was not cached as far as one would expect: where it left the
-    /// earlier prompts of its session, and what was found of the rest.
+    /// Explain a cache miss: where a prompt diverged from earlier prompts of its session, and how
+    /// much of it was cached.
     WhyMiss(WhyMissArgs),
-    /// Measure.
+    /// Run a benchmark.
     Bench {
         /// What to measure.
         #[command(subcommand)]
         command: BenchCommand,
     },
-    /// Run whole clusters in virtual time, with faults drawn from a seed, and check everything.
+    /// Simulate clusters in virtual time with seeded faults, and check the invariants.
     Sim(SimArgs),
+    /// Download a model, check it and print its path. `start` also downloads what is missing.
+    Pull {
+        /// A name as for `start --model` [default: SmolLM2-135M-Instruct].
+        #[arg(env = "DYNAMO_MODEL")]
+        model: Option<String>,
+    },
+    /// Print a configuration file that documents every key and its default.
+    Config,
+    /// Print the completion script for a shell.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages into a folder.
+    Man {
+        /// The folder, for example ~/.local/share/man/man1.
+        dir: PathBuf,
+    },
 }
 
 /// Options of a node.
 #[derive(Args, Debug, Default, Clone)]
 pub(crate) struct NodeArgs {
-    /// Configuration file (TOML).
+    /// Configuration file (TOML); `dynamo-node config` prints every key.
     #[arg(long, env = "DYNAMO_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Folder for identity, membership and blocks.
+    /// Folder for identity, membership and blocks [default: ~/.local/share/dynamo-node].
     #[arg(long, env = "DYNAMO_DATA_DIR", value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// HTTP listener.
+    /// HTTP listener [default: 127.0.0.1:8000].
     #[arg(long, env = "DYNAMO_HTTP", value_name = "ADDR:PORT")]
     pub(crate) http: Option<SocketAddr>,
-    /// Cluster listener: one port number, UDP and TCP.
+    /// Cluster listener: this port for UDP and TCP, and the next for TCP [default: 127.0.0.1:7600].
     #[arg(long, env = "DYNAMO_LISTEN", value_name = "ADDR:PORT")]
     pub(crate) listen: Option<SocketAddr>,
     /// Address under which other nodes reach the cluster listener (repeatable).
@@ -94,17 +113,19 @@ pub(crate) struct NodeArgs {
     /// Serve HTTP on an address that others can reach, without API keys.
     #[arg(long)]
     pub(crate) insecure_http: bool,
-    /// Engine: embedded, mock, or none for a node that only takes requests.
+    /// Engine: embedded, mock, or none for a node that only forwards requests [default: embedded].
     #[arg(long, env = "DYNAMO_ENGINE", value_name = "KIND")]
     pub(crate) engine: Option<String>,
     /// Model: a folder, a GGUF file, a name in the model cache or on the Hugging Face hub (org/name,
-    /// org/name@revision, org/name:FILE.gguf), or builtin (for the mock engine).
+    /// org/name@revision, org/name:FILE.gguf), or builtin (for the mock engine)
+    /// [default: SmolLM2-135M-Instruct].
     #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH")]
     pub(crate) model: Option<String>,
     /// Site of this node.
     #[arg(long, env = "DYNAMO_SITE", value_name = "NAME")]
     pub(crate) site: Option<String>,
-    /// Placement policy.
+    /// Placement policy: kv, round-robin, random, power-of-two, least-loaded or session
+    /// [default: kv].
     #[arg(long, env = "DYNAMO_POLICY", value_name = "NAME")]
     pub(crate) policy: Option<String>,
     /// Log format on stderr: text or json.
@@ -189,7 +210,7 @@ pub(crate) enum RouteCommand {
 /// Options of `why-miss`.
 #[derive(Args, Debug)]
 pub(crate) struct WhyMissArgs {
-    /// The request, as the header x-request-id of its answer names it.
+    /// The request id, from the x-request-id header of the response.
     pub(crate) request: String,
     /// HTTP address of the node that it was sent to.
     #[arg(long, env = "DYNAMO_NODE", default_value = "http://127.0.0.1:8000", value_name = "URL")]
@@ -219,10 +240,10 @@ pub(crate) enum BenchCommand {
 /// Options of `bench frontend`.
 #[derive(Args, Debug)]
 pub(crate) struct BenchFrontend {
-    /// Short requests at once, one arm each.
+    /// Short requests at once, one run each.
     #[arg(long, value_delimiter = ',', value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub(crate) concurrency: Option<Vec<u32>>,
-    /// Short requests of an arm.
+    /// Short requests per run.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub(crate) requests: Option<u64>,
     /// Tokens of the sessions' histories, one session each.
@@ -231,13 +252,13 @@ pub(crate) struct BenchFrontend {
     /// Measured turns of a session.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) turns: Option<u32>,
-    /// Requests after which the memory is looked at; 0 leaves that out.
+    /// Requests to send before measuring memory; 0 skips the measurement.
     #[arg(long, value_parser = clap::value_parser!(u64).range(0..=100_000_000))]
     pub(crate) memory_requests: Option<u64>,
-    /// Streams that are abandoned before it is looked at again.
+    /// Streams to abandon before measuring memory again.
     #[arg(long, value_parser = clap::value_parser!(u64).range(0..=10_000_000))]
     pub(crate) abandoned: Option<u64>,
-    /// A rough look in seconds.
+    /// A rough run that takes seconds.
     #[arg(long)]
     pub(crate) quick: bool,
     /// Print JSON.
@@ -248,19 +269,19 @@ pub(crate) struct BenchFrontend {
 /// Options of `bench store`.
 #[derive(Args, Debug)]
 pub(crate) struct BenchStore {
-    /// A folder on the file system to measure; what is made there is removed.
+    /// A folder on the file system to measure; the test files are removed afterwards.
     #[arg(long, default_value = ".", value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// Sizes of the values in KiB, one arm each.
+    /// Sizes of the values in KiB, one run each.
     #[arg(long, value_delimiter = ',', default_value = "64,1024,4096", value_name = "KIB")]
     pub(crate) kib: Vec<u64>,
-    /// MiB written per size, arm and round.
+    /// MiB written per size, store and round.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     pub(crate) mib: u64,
-    /// Rounds; all arms take turns in each.
+    /// Rounds; the stores take turns in each.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) rounds: u32,
-    /// Threads of each arm.
+    /// Threads per store.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) threads: u32,
     /// Records of the restart and look-up figures.
@@ -274,13 +295,13 @@ pub(crate) struct BenchStore {
 /// Options of `bench agents`.
 #[derive(Args, Debug)]
 pub(crate) struct BenchAgents {
-    /// Agent sessions at once, one arm each.
+    /// Agent sessions at once, one run each.
     #[arg(long, value_delimiter = ',', default_value = "1,8")]
     pub(crate) sessions: Vec<u32>,
-    /// Policies, one arm each.
+    /// Policies, one run each.
     #[arg(long, value_delimiter = ',', default_value = "round-robin,kv")]
     pub(crate) policy: Vec<String>,
-    /// Nodes per arm.
+    /// Nodes per run.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=16))]
     pub(crate) nodes: u32,
     /// Model of every node.
@@ -306,10 +327,10 @@ pub(crate) struct SimArgs {
     /// Virtual seconds with load and faults, instead of the scenario's.
     #[arg(long, value_name = "N")]
     pub(crate) seconds: Option<u32>,
-    /// Seed of everything that is random.
+    /// Random seed.
     #[arg(long, default_value_t = 1, value_name = "S")]
     pub(crate) seed: u64,
-    /// So many seeds, from --seed on.
+    /// Number of seeds, starting at --seed.
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seeds: u64,
     /// Scenario (TOML); without it one is drawn from the seed.
@@ -321,7 +342,7 @@ pub(crate) struct SimArgs {
     /// Placement policy, instead of the scenario's.
     #[arg(long, value_name = "P")]
     pub(crate) policy: Option<String>,
-    /// Print JSON: one report, or one a line.
+    /// Print JSON: one report per line.
     #[arg(long)]
     pub(crate) json: bool,
 }

@@ -237,10 +237,9 @@ impl Default for LogConfig {
 }
 
 fn default_data_dir() -> PathBuf {
-    let home = std::env::var_os("HOME").map_or_else(|| PathBuf::from("/var/lib"), PathBuf::from);
-    std::env::var_os("XDG_DATA_HOME")
-        .map_or_else(|| home.join(".local/share"), PathBuf::from)
-        .join("dynamo-node")
+    let set = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let home = set("HOME").unwrap_or_else(|| PathBuf::from("/var/lib"));
+    set("XDG_DATA_HOME").unwrap_or_else(|| home.join(".local/share")).join("dynamo-node")
 }
 
 /// Parses a configuration file's text; errors name the key, and for an unknown key the nearest
@@ -255,8 +254,8 @@ pub(crate) fn parse(text: &str, file: &Path) -> Result<Config, Fault> {
             format!(" line {}{key}", line + 1)
         });
         let help = nearest_key(&message).map_or_else(
-            || "see deploy/dynamo-node.toml for every key, its unit and its default".to_owned(),
-            |key| format!("did you mean `{key}`? deploy/dynamo-node.toml documents every key"),
+            || "`dynamo-node config` prints every key, its unit and its default".to_owned(),
+            |key| format!("did you mean `{key}`? `dynamo-node config` prints every key"),
         );
         Fault::usage(format!("{}{place}: {message}", file.display()), help)
     })
@@ -342,14 +341,14 @@ impl Config {
         }
         if self.http.tls_cert.is_some() != self.http.tls_key.is_some() {
             return usage(
-                "http.tls_cert and http.tls_key go together, and one is missing".into(),
+                "http.tls_cert and http.tls_key must be set together, and one is missing".into(),
                 "name both PEM files, or none",
             );
         }
         if self.http.tls_cert.is_some() && self.http.admin_listen.is_none() {
             return usage(
-                "with TLS the admin verbs need a listener of their own".into(),
-                "set --admin 127.0.0.1:PORT, and give that address to --node of status and the like",
+                "with TLS the admin routes need a listener of their own".into(),
+                "set --admin 127.0.0.1:PORT, and give that address as --node to commands such as status",
             );
         }
         let reachable = |addr: &SocketAddr| addr.port() != 0 && !addr.ip().is_unspecified();
@@ -381,7 +380,7 @@ impl Config {
             "embedded" | "mock" | "none" => {}
             kind @ ("vllm" | "sglang") => {
                 return usage(
-                    format!("the engine {kind:?} is not part of this version yet"),
+                    format!("the engine {kind:?} is not supported by this version"),
                     "use --engine embedded, mock or none",
                 );
             }
@@ -397,7 +396,7 @@ impl Config {
         }
         let format = self.engine.format.as_str();
         if let (false, Err(error)) = (format.is_empty(), format.parse::<frontend::Format>()) {
-            return usage(error.to_string(), "leave engine.format empty to find it out");
+            return usage(error.to_string(), "leave engine.format empty to detect it");
         }
         if !matches!(self.log.format.as_str(), "text" | "json") {
             return usage(
@@ -464,7 +463,7 @@ impl Config {
         if !(1..=64).contains(&self.nvme.threads) {
             return usage(
                 "nvme.threads must be from 1 to 64".into(),
-                "leave the key out to use its default; nvme.mib = 0 goes without the tier",
+                "leave the key out to use its default; nvme.mib = 0 turns the tier off",
             );
         }
         if self.engine.threads == 0 || self.engine.max_batch == 0 || self.engine.prefill_chunk == 0

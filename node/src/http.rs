@@ -25,6 +25,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 /// Connections that may wait to be accepted: a rack of agents comes back at once.
+/// With 128, accepting 10,000 connections took 64 s, spent waiting for retransmissions.
 const BACKLOG: u32 = 4096;
 /// Bytes that the kernel takes for a connection before its reader must have read. In one of the usual
 /// megabytes a slow reader's progress does not show for minutes, and it looks like one that is gone.

@@ -21,6 +21,7 @@ mod host;
 mod http;
 mod keys;
 mod logging;
+mod manual;
 mod membership;
 mod metrics;
 mod models;
@@ -64,7 +65,7 @@ fn main() -> ExitCode {
             runtime.shutdown_timeout(std::time::Duration::from_secs(1));
             outcome
         }
-        Err(error) => Err(Fault::new(error, "the system refuses threads to this process")),
+        Err(error) => Err(Fault::new(error, "raise the limit on threads for this process")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -76,10 +77,10 @@ fn main() -> ExitCode {
 /// Replaces this process by a new one with the same arguments; comes back only when that fails.
 fn begin_again(fault: Fault) -> Fault {
     use std::os::unix::process::CommandExt;
-    eprintln!("begins anew: {fault}");
+    eprintln!("restarting: {fault}");
     let Ok(program) = std::env::current_exe() else { return fault };
     let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
-    eprintln!("cannot begin anew: {error}");
+    eprintln!("cannot restart: {error}");
     fault
 }
 
@@ -104,6 +105,10 @@ async fn run(command: Command) -> Result<(), Fault> {
         Command::Bench { command: BenchCommand::Store(args) } => bench::store(args).await,
         Command::Bench { command: BenchCommand::Frontend(args) } => bench::frontend(&args).await,
         Command::Bench { command: BenchCommand::Echo } => http::echo().await,
+        Command::Pull { model } => models::pull(model).await,
+        Command::Config => manual::config(),
+        Command::Completions { shell } => manual::completions(shell),
+        Command::Man { dir } => manual::man_pages(&dir),
         Command::Sim(args) => sim::simulate(&args),
     }
 }

@@ -3,13 +3,15 @@
 mod hub;
 
 use crate::clock::Clock;
-use crate::config::EngineConfig;
+use crate::config::{EngineConfig, LogConfig};
 use crate::fault::Fault;
 use frontend::Format;
 use model::{Date, Model, OpenOptions};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+const BUG: &str = "this is a bug; please report it";
 
 /// The cache folder of the environment.
 fn cache_home() -> PathBuf {
@@ -28,28 +30,43 @@ fn cache_dir() -> PathBuf {
     cache_home().join("dynamo-node/models")
 }
 
-/// The file or folder behind a name or path.
-fn locate(name: &str) -> Result<PathBuf, Fault> {
-    let path = Path::new(name);
-    if name.contains('/') || name.ends_with(".gguf") || path.exists() {
-        return match hub::Name::parse(name) {
-            _ if path.exists() => Ok(path.to_owned()),
-            Some(name) => hub::get(&name),
-            None => Err(Fault::new(
-                format!("there is no model at {name}"),
-                format!(
-                    "give --model an existing folder or GGUF file, a name in the model cache, or \
-                     one of the Hugging Face hub ({})",
-                    hub::SYNTAX
-                ),
-            )),
-        };
-    }
-    find(&cache_dir(), name)
+/// The default model on the hub, and its other names. Release 7366b15 served it from a Q4_1 file in
+/// [`cache_dir`]; where that file exists it is still used, so that its KV blocks stay valid.
+const DEFAULT_REPO: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+const DEFAULT: &str = "SmolLM2-135M-Instruct";
+const DEFAULT_Q4_1: &str = "SmolLM2-135M-Instruct.Q4_1";
+
+fn is_default(name: &str) -> bool {
+    [DEFAULT, DEFAULT_Q4_1].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// The model of this name in a folder of models.
-fn find(folder: &Path, name: &str) -> Result<PathBuf, Fault> {
+/// The file or folder behind a name or path, downloaded if need be, and its repository on the hub.
+fn locate(name: &str) -> Result<(PathBuf, Option<String>), Fault> {
+    if Path::new(name).exists() {
+        return Ok((name.into(), None));
+    }
+    if let Some(name) = hub::Name::parse(name) {
+        return Ok((hub::get(&name)?, Some(name.repo)));
+    }
+    if name.contains('/') || name.ends_with(".gguf") {
+        return Err(unknown(format!("there is no model at {name}")));
+    }
+    if let Some(path) = find(&cache_dir(), name)? {
+        return Ok((path, None));
+    }
+    // Once it is cached, the default model needs no network and does not change unasked.
+    let name = hub::Name::main(DEFAULT_REPO);
+    let path = hub::cached(&name).map_or_else(|| hub::get(&name), Ok)?;
+    Ok((path, Some(name.repo)))
+}
+
+fn unknown(message: String) -> Fault {
+    let help = "give --model an existing folder or GGUF file, or a name on the Hugging Face hub";
+    Fault::new(message, format!("{help} ({})", hub::SYNTAX))
+}
+
+/// The model of this name in a folder of models. Only the default model may be absent.
+fn find(folder: &Path, name: &str) -> Result<Option<PathBuf>, Fault> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let mut known: Vec<(String, PathBuf)> = entries
         .map(|entry| {
@@ -72,15 +89,13 @@ fn find(folder: &Path, name: &str) -> Result<PathBuf, Fault> {
         stems.join(", ")
     };
     match fits.as_slice() {
-        [(_, path)] => Ok(path.clone()),
+        [(_, path)] => Ok(Some(path.clone())),
+        [] if is_default(name) => Ok(None),
         [] => {
             let all = list(&known.iter().collect::<Vec<_>>());
             let there =
                 if all.is_empty() { "it is empty".into() } else { format!("it holds {all}") };
-            Err(Fault::new(
-                format!("the model {name:?} is not in {} ({there})", folder.display()),
-                "run `./dev setup` for the newcomer's model, or give --model a folder or GGUF file",
-            ))
+            Err(unknown(format!("the model {name:?} is not in {} ({there})", folder.display())))
         }
         several => Err(Fault::new(
             format!("{name:?} may be any of {} in {}", list(several), folder.display()),
@@ -89,46 +104,62 @@ fn find(folder: &Path, name: &str) -> Result<PathBuf, Fault> {
     }
 }
 
-/// The newcomer's model.
-const FIRST: &str = "smollm2-135m-instruct";
-
 /// Name or path of the configured model.
 pub(crate) fn wanted(config: &EngineConfig) -> &str {
     match config.model.as_str() {
         "" if config.is_mock() => Model::BUILTIN,
-        "" => FIRST,
+        "" => DEFAULT,
         model => model,
     }
 }
 
+/// A model and the names that clients ask for it by.
+pub(crate) struct Opened {
+    pub(crate) model: Arc<Model>,
+    pub(crate) name: String,
+    pub(crate) aliases: Vec<String>,
+}
+
 /// Reads the configured model. Slow: call it off the async threads.
-pub(crate) fn open(config: &EngineConfig) -> Result<Arc<Model>, Fault> {
+pub(crate) fn open(config: &EngineConfig) -> Result<Opened, Fault> {
     let wanted = wanted(config);
-    if wanted == Model::BUILTIN {
-        let help = "this is a defect; please report it";
-        return Model::builtin().map(Arc::new).map_err(|error| Fault::new(error, help));
+    let (model, repo) = if wanted == Model::BUILTIN {
+        (Model::builtin().map_err(|error| Fault::new(error, BUG))?, None)
+    } else {
+        let (path, repo) = locate(wanted)?;
+        (read(&path)?, repo)
+    };
+    let name = match config.served_name.as_str() {
+        "" => repo.unwrap_or_else(|| model.name().to_owned()),
+        name => name.to_owned(),
+    };
+    let mut aliases = config.aliases.clone();
+    if name == DEFAULT_REPO || is_default(&name) {
+        let others = [DEFAULT_REPO, DEFAULT, DEFAULT_Q4_1].into_iter().filter(|n| *n != name);
+        aliases.extend(others.map(String::from));
     }
-    let path = locate(wanted)?;
+    Ok(Opened { model: Arc::new(model), name, aliases })
+}
+
+fn read(path: &Path) -> Result<Model, Fault> {
     let today = Some(Date::of_unix(Clock::unix().0));
-    Model::open_with(&path, &OpenOptions { today })
-        .map(Arc::new)
+    Model::open_with(path, &OpenOptions { today })
         .map_err(|error| Fault::new(format!("{}: {error}", path.display()), "check --model"))
+}
+
+/// `dynamo-node pull`: downloads a model, checks it and prints its path.
+pub(crate) async fn pull(name: Option<String>) -> Result<(), Fault> {
+    crate::logging::start(&LogConfig::default())?;
+    let pulled = tokio::task::spawn_blocking(move || {
+        let (path, _) = locate(name.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT))?;
+        read(&path).map(|_| crate::print::print(path.display()))
+    });
+    pulled.await.map_err(|error| Fault::new(error, BUG))?
 }
 
 /// How it writes reasoning and calls: as configured (and checked), else as its files tell.
 pub(crate) fn format(config: &EngineConfig, model: &Model) -> Format {
     config.format.parse().unwrap_or_else(|_| Format::of(model.processor()))
-}
-
-/// Name under which it is served.
-pub(crate) fn served_name(config: &EngineConfig, model: &Model) -> String {
-    let hub = hub::Name::parse(&config.model).filter(|_| !Path::new(&config.model).exists());
-    match hub {
-        _ if !config.served_name.is_empty() => config.served_name.clone(),
-        // As clients of other servers know it; its folder bears the name of a commit.
-        Some(name) => name.repo,
-        None => model.name().to_owned(),
-    }
 }
 
 #[cfg(test)]

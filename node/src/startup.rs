@@ -20,6 +20,7 @@ use std::sync::Arc;
 use tiers::{Identity, Records};
 
 mod compose;
+mod example;
 mod peer;
 
 /// How long the first token of a cluster is valid, and how many nodes it admits per member.
@@ -30,7 +31,7 @@ const FIRST_TOKEN_USES: u32 = 256;
 pub(crate) fn entropy<const N: usize>() -> Result<[u8; N], Fault> {
     let mut bytes = [0u8; N];
     getrandom::fill(&mut bytes)
-        .map_err(|error| Fault::new(error, "the system gives no random bytes"))?;
+        .map_err(|error| Fault::new(error, "check that the getrandom system call is allowed"))?;
     Ok(bytes)
 }
 
@@ -58,7 +59,7 @@ pub(crate) fn put<T: Serialize>(
 fn record_fault(error: impl std::fmt::Display) -> Fault {
     let help =
         "check the disk; a damaged data folder can be moved away, then join the cluster again";
-    Fault::new(format!("the records of the data folder: {error}"), help)
+    Fault::new(format!("cannot use the records in the data folder: {error}"), help)
 }
 
 /// What a data folder holds, opened by this process alone.
@@ -88,7 +89,7 @@ impl Home {
         })?;
         let identity =
             Identity::load_or_create(dir, args.new_identity, move || seed).map_err(|error| {
-                Fault::new(error, "see the message; --new-identity gives the folder a new identity")
+                Fault::new(error, "restore node.key and its permissions, or give the folder a new identity with --new-identity")
             })?;
         if args.new_identity {
             records.delete("cluster", b"self").map_err(record_fault)?;
@@ -99,7 +100,7 @@ impl Home {
         let keypair = Keypair::from_seed(identity.seed());
         if membership.as_ref().is_some_and(|known| known.cert.node != keypair.node()) {
             return Err(Fault::new(
-                format!("{} holds another node's key than its membership", dir.display()),
+                format!("the node key in {} does not match the stored membership", dir.display()),
                 "bring the original node.key back, or start with --new-identity and join again",
             ));
         }
@@ -153,7 +154,7 @@ pub(crate) async fn start(args: &NodeArgs) -> Result<(), Fault> {
             let entropy = [entropy()?, entropy()?, entropy()?];
             let membership = Membership::found(home.node(), entropy);
             home.save(&membership)?;
-            tracing::info!(cluster = %membership.cluster(), "founded a cluster");
+            tracing::info!(cluster = %membership.cluster(), "created a cluster");
             membership
         }
     };
@@ -179,10 +180,12 @@ fn offer_join(home: &Home, membership: &Membership) -> Result<(), Fault> {
         };
         write_secret(&file, &JoinToken::issue(&issuing, fields).to_text(), true)?;
     }
+    let local = home.config.cluster.listen.ip().is_loopback();
     tracing::info!(
-        "another machine joins with: dynamo-node join {peer} --token-file TOKEN \
-         (TOKEN is a copy of {})",
-        file.display()
+        "another node joins with: dynamo-node join {peer} --token-file TOKEN \
+         (TOKEN is a copy of {}{})",
+        file.display(),
+        if local { "; for other machines, start this node with --listen ADDRESS:PORT" } else { "" }
     );
     Ok(())
 }

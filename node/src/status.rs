@@ -139,7 +139,7 @@ fn nvme(status: &NvmeStatus) -> Value {
 }
 
 impl Node {
-    /// The status document of design §5.
+    /// The document that `status --json` prints.
     pub(crate) async fn status(self: &Arc<Self>) -> Value {
         let paths = self.transfer.paths();
         let nodes: Vec<Value> = {

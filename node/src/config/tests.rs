@@ -9,8 +9,7 @@ fn example() -> String {
 #[test]
 fn the_example_parses_and_states_the_defaults() {
     let example = parse(&example(), Path::new("example")).unwrap();
-    let mut default = Config::default();
-    default.node.data_dir.clone_from(&example.node.data_dir);
+    let default = Config::default();
     assert_eq!(format!("{example:?}"), format!("{default:?}"));
     example.check().unwrap();
 }

@@ -6,7 +6,10 @@
 //! length is right and, where the hub tells it, its SHA-256.
 
 mod cache;
+// The `hf-hub` crate (1.0) is not used: it adds 55 packages instead of 4, restarts interrupted
+// downloads, checks no digest and ignores `HF_HUB_OFFLINE`.
 mod fetch;
+mod progress;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +48,11 @@ pub(crate) struct Name {
 }
 
 impl Name {
+    /// The main branch of a repository.
+    pub(crate) fn main(repo: &str) -> Self {
+        Self { repo: repo.to_owned(), revision: "main".to_owned(), file: None }
+    }
+
     /// Reads `org/name`, `org/name@revision`, `org/name:FILE.gguf` or both together; none for a
     /// text that cannot be a name of the hub.
     pub(crate) fn parse(text: &str) -> Option<Self> {
@@ -84,9 +92,12 @@ pub(crate) fn get(name: &Name) -> Result<PathBuf, Fault> {
     let runtime = tokio::runtime::Handle::current();
     let cache = Cache::of_environment(&name.repo);
     if fetch::offline() {
-        return kept(&cache, name)?.ok_or_else(|| {
+        return cached(name).ok_or_else(|| {
             Fault::new(
-                format!("HF_HUB_OFFLINE is set, and {} is not whole in {cache}", name.repo),
+                format!(
+                    "HF_HUB_OFFLINE is set, and {} is missing or incomplete in {cache}",
+                    name.repo
+                ),
                 "start once without HF_HUB_OFFLINE, or give --model a folder or GGUF file",
             )
         });
@@ -95,13 +106,11 @@ pub(crate) fn get(name: &Name) -> Result<PathBuf, Fault> {
     match runtime.block_on(fetched(&hub, &cache, name)) {
         Ok(path) => Ok(path),
         Err(Trouble::Final(fault)) => Err(fault),
-        Err(Trouble::Passing(why)) => {
-            in_its_place(kept(&cache, name)?, &why, || hub.unreachable(&why))
-        }
+        Err(Trouble::Passing(why)) => in_its_place(cached(name), &why, || hub.unreachable(&why)),
         Err(Trouble::Damaged(why)) => {
-            let help = "something between the hub and this machine changes files, or the hub's are \
-                        damaged: try again later, or another hub in HF_ENDPOINT";
-            in_its_place(kept(&cache, name)?, &why, || Fault::new(&why, help))
+            let help = "a proxy changes files, or the hub's copy is damaged: try again later, or \
+                        set HF_ENDPOINT to another hub";
+            in_its_place(cached(name), &why, || Fault::new(&why, help))
         }
     }
 }
@@ -113,22 +122,23 @@ fn in_its_place(
     fault: impl FnOnce() -> Fault,
 ) -> Result<PathBuf, Fault> {
     let path = kept.ok_or_else(fault)?;
-    tracing::warn!("{why}; going on with what is in the cache");
+    tracing::warn!("{why}; using the cached copy");
     Ok(path)
 }
 
-/// The model in the cache, if it is whole there.
-fn kept(cache: &Cache, name: &Name) -> Result<Option<PathBuf>, Fault> {
-    let Some(commit) = cache.commit(&name.revision) else { return Ok(None) };
+/// The model in the cache, if it is complete there.
+pub(crate) fn cached(name: &Name) -> Option<PathBuf> {
+    let cache = Cache::of_environment(&name.repo);
+    let commit = cache.commit(&name.revision)?;
     let folder = cache.snapshot(&commit);
     let files = cache.files(&commit);
-    let Ok(choice) = choose(name, &files) else { return Ok(None) };
+    let choice = choose(name, &files).ok()?;
     let whole = match &choice {
         Choice::File(file) => folder.join(file).is_file(),
         Choice::Folder => weights(&folder, &files)
             .is_ok_and(|weights| weights.iter().all(|file| folder.join(file).is_file())),
     };
-    Ok(whole.then(|| choice.path(&folder)))
+    whole.then(|| choice.path(&folder))
 }
 
 async fn fetched(hub: &Hub, cache: &Cache, name: &Name) -> Result<PathBuf, Trouble> {
@@ -207,7 +217,7 @@ fn choose(name: &Name, files: &[String]) -> Result<Choice, Fault> {
     match ggufs.as_slice() {
         [] => Err(Fault::new(
             format!(
-                "{repo} has nothing that can be used: neither config.json, tokenizer.json and \
+                "{repo} has no usable model files: neither config.json, tokenizer.json and \
                  *.safetensors, nor a GGUF file"
             ),
             "choose a repository with safetensors or GGUF files; .bin, .pt and ONNX are not read",

@@ -22,7 +22,9 @@ fn a_short_name_must_fit_one_model_only() {
         std::fs::write(&path, "").unwrap();
         path
     };
-    let find = |name: &str| find(folder.path(), name).map_err(|fault| fault.to_string());
+    let find = |name: &str| {
+        find(folder.path(), name).map(Option::unwrap).map_err(|fault| fault.to_string())
+    };
     assert!(find("tiny").unwrap_err().contains("it is empty"));
     let (q8, other) = (add("Tiny.Q8_0.gguf"), add("Other.Q4_1.gguf"));
     assert_eq!(find("tiny"), Ok(q8.clone()));

@@ -3,7 +3,7 @@
 use super::{Home, entropy, get, hello, put, record_fault};
 use crate::actors;
 use crate::actors::shell::{Mail, Parts, Shell, Wired};
-use crate::catalog::{Catalog, Own};
+use crate::catalog::{Catalog, Own, routing_id};
 use crate::clock::Clock;
 use crate::fault::Fault;
 use crate::files::{read_text, write_secret};
@@ -47,7 +47,7 @@ const STATE_MAIL_MAX: usize = 64;
 const STOP_WITHIN: Duration = Duration::from_secs(5);
 
 fn internal(error: impl std::fmt::Display) -> Fault {
-    Fault::new(error, "this is a defect; please report it with the log")
+    Fault::new(error, "this is a bug; please report it with the log")
 }
 
 /// The model and the engine, read and started; nothing with the engine `none`.
@@ -66,20 +66,19 @@ fn serve_model(home: &Home, clock: Clock) -> Result<Served, Fault> {
     if config.kind == "none" {
         if !config.model.is_empty() {
             tracing::warn!(
-                "without an engine the model is not read: those of other nodes are served"
+                "the model setting is ignored: a node without an engine serves the models of other nodes"
             );
         }
         return Ok(Served::default());
     }
-    tracing::info!(model = models::wanted(config), "reading the model");
-    let model = models::open(config)?;
+    tracing::info!(model = models::wanted(config), "loading the model");
+    let models::Opened { model, name, aliases } = models::open(config)?;
     let storage = engines::storage(config, &model);
-    let name = models::served_name(config, &model);
     let dram_bytes = home.config.dram.mib.saturating_mul(1 << 20);
     fits_memory(engines::pool_bytes(config, &storage).saturating_add(dram_bytes))?;
     let pool = tiers::dram_pool(dram_bytes, &storage)
         .map_err(|error| Fault::new(error, "change dram.mib"))?;
-    let disk = disk::start(&home.config, &storage, &pool, clock)?;
+    let disk = disk::start(&home.config, &storage, &routing_id(&model.routing()), &pool, clock)?;
     let (sender, receiver) = mpsc::channel(actors::engine::EVENTS_MAX);
     let id = EngineId(0);
     let (dram, epoch) = (pool.clone(), clock.epoch());
@@ -92,8 +91,14 @@ fn serve_model(home: &Home, clock: Clock) -> Result<Served, Fault> {
         events: sender,
     };
     let started = engines::start(config, start)?;
+    tracing::info!(
+        "a prompt and its answer can have {} tokens; the model allows {} and {} sets the KV pool",
+        started.spec().context,
+        model.config().max_position,
+        if config.is_mock() { "engine.mock.kv_tokens" } else { "engine.kv_tokens" },
+    );
     let format = models::format(config, &model);
-    let names = (name.as_str(), config.aliases.as_slice());
+    let names = (name.as_str(), aliases.as_slice());
     Ok(Served {
         model: Some(Own::new(&model, names, format, started.spec().context, Clock::unix().0)),
         dram: Some(pool),
@@ -326,6 +331,9 @@ pub(super) async fn run(
     let signals = signals();
     listeners.serve(&node);
     node.serving().await;
+    if let Some(model) = node.catalog.models().first() {
+        tracing::info!("try it: {}", super::example::curl(&node.config.http, address, &model.name));
+    }
     // Who started it may have stopped reading; the node goes on.
     let _unread = writeln!(
         std::io::stdout(),
@@ -359,7 +367,7 @@ fn bind_transfer(
         throttle_bytes_s: (throttle > 0.0).then_some((throttle * 1e6) as u64),
     };
     transfer::Transfer::bind(config, host).map_err(|error| {
-        Fault::new(error, "is another dynamo-node running there? a node takes its port and the next one; choose another with --listen")
+        Fault::new(error, "is another dynamo-node running there? a node uses its port and the next one; choose another with --listen")
     })
 }
 
@@ -391,7 +399,7 @@ async fn stop(
 ) -> Result<(), Fault> {
     node.tasks.close();
     if tokio::time::timeout(STOP_WITHIN, node.tasks.wait()).await.is_err() {
-        tracing::warn!("some requests did not end in time and were cut");
+        tracing::warn!("some requests did not finish in time and were cancelled");
     }
     node.transfer.close().await;
     let disk = node.board.disk();

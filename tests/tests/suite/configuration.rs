@@ -113,21 +113,27 @@ fn words<'a>(text: &'a str, start: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn the_service_file_names_what_exists() {
+fn the_unit_does_not_restart_a_node_whose_configuration_is_wrong() {
     let bench = Bench::new();
     let unit = std::fs::read_to_string(deploy("dynamo-node.service")).unwrap();
-    let commands: Vec<&str> = unit.lines().filter(|line| line.contains("ExecStart=")).collect();
-    assert_eq!(commands.len(), 2);
-    for command in commands {
-        let verb = if command.contains(" join ") { "join" } else { "start" };
-        let help = bench.run(&format!("{verb} --help")).stdout;
-        for flag in words(command, "--") {
-            assert!(words(&help, "--").contains(&flag), "{verb} has no {flag}");
-        }
-        for variable in words(&unit, "DYNAMO_") {
-            assert!(words(&help, "DYNAMO_").contains(&variable), "{verb} has no {variable}");
-        }
+    let setting = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+    let wrong = bench.file("wrong.toml", "[engine]\nmodle = 1\n");
+    let command = setting("ExecStart=dynamo-node ").replace("/etc/dynamo-node.toml", &wrong);
+    let code = setting("RestartPreventExitStatus=").parse().unwrap();
+    bench.run(&command).refused_with(code, &["modle"]);
+}
+
+#[test]
+fn the_binary_carries_its_reference() {
+    let bench = Bench::new();
+    let example = std::fs::read_to_string(deploy("dynamo-node.toml")).unwrap();
+    assert_eq!(bench.run("config").stdout, example);
+    for shell in ["bash", "zsh", "fish"] {
+        assert!(bench.run(&format!("completions {shell}")).stdout.contains("token-file"));
     }
+    assert_eq!(bench.run("man pages").code, Some(0));
+    let page = std::fs::read_to_string(bench.path("pages/dynamo-node-join.1")).unwrap();
+    assert!(page.contains(r"token\-file"), "{page}");
 }
 
 #[tokio::test]

@@ -83,7 +83,10 @@ async fn in_the_middle_of_a_stream_the_client_is_told() {
     assert_eq!(chat.last().unwrap(), "[DONE]");
     let error = parsed(&chat[chat.len() - 2]);
     assert_eq!(error["error"]["type"], "server_error", "{error}");
-    assert!(error["error"]["message"].as_str().unwrap().contains("was lost, has restarted"), "{error}");
+    assert!(
+        error["error"]["message"].as_str().unwrap().contains("was lost, has restarted"),
+        "{error}"
+    );
     let finished = chat.iter().filter(|data| data.contains("\"finish_reason\":\"")).count();
     assert_eq!(finished, 0, "an answer that broke off has no finish reason");
 
@@ -91,7 +94,10 @@ async fn in_the_middle_of_a_stream_the_client_is_told() {
     let error = parsed(messages.last().unwrap());
     assert_eq!(error["type"], "error", "{error}");
     assert_eq!(error["error"]["type"], "overloaded_error", "clients try that again: {error}");
-    assert!(error["error"]["message"].as_str().unwrap().contains("was lost, has restarted"), "{error}");
+    assert!(
+        error["error"]["message"].as_str().unwrap().contains("was lost, has restarted"),
+        "{error}"
+    );
     assert!(!messages.iter().any(|data| data.contains("message_stop")));
 
     // The entry node lives, counts what broke, and goes on with the node that is left.
@@ -129,7 +135,10 @@ async fn a_whole_answer_of_a_lost_node_is_worth_another_try() {
             Dialect::Messages => "overloaded_error",
         };
         assert_eq!(error["error"]["type"], kind, "{error}");
-        assert!(error["error"]["message"].as_str().unwrap().contains("was lost, has restarted"), "{error}");
+        assert!(
+            error["error"]["message"].as_str().unwrap().contains("was lost, has restarted"),
+            "{error}"
+        );
     }
 }
 

@@ -2,8 +2,8 @@
 
 mod fake;
 
-use crate::command::{Bench, Ended, free_ports};
-use crate::kit::{PATIENCE, binary, http};
+use crate::command::{Bench, Ended, Process, copy_folder, free_ports};
+use crate::kit::{PATIENCE, binary, eventually, http};
 use crate::models::tiny;
 use fake::{Asked, COMMIT, Hub, Mood, files};
 use load::fleet::{Fleet, FleetOptions};
@@ -98,7 +98,7 @@ async fn a_model_is_fetched_once_and_used_without_the_hub() {
     assert_eq!(hub.asked(), [], "nothing is asked offline");
     drop(hub);
     let (alone, log) = answer(NAME, env, &[]).await;
-    assert!(log.contains("going on with what is in the cache"), "{log}");
+    assert!(log.contains("using the cached copy"), "{log}");
     assert!([again, offline, alone].iter().all(|answer| *answer == first));
 }
 
@@ -220,8 +220,12 @@ fn a_hub_that_is_not_there() {
 #[test]
 fn files_that_are_not_what_the_hub_says() {
     for (mood, error, help) in [
-        (Mood { spoils: true, ..Mood::default() }, "another SHA-256", "changes files"),
-        (Mood { adds: 64 << 20, ..Mood::default() }, "more bytes come than it told", "proxies"),
+        (Mood { spoils: true, ..Mood::default() }, "the wrong SHA-256", "changes files"),
+        (
+            Mood { adds: 64 << 20, ..Mood::default() },
+            "the file is longer than its reported size",
+            "proxies",
+        ),
     ] {
         let hub = Hub::start(NAME, repository(), mood);
         let bench = Bench::new();
@@ -257,7 +261,7 @@ fn repositories_that_do_not_help() {
         Hub::start(NAME, files.collect(), mood)
     };
     let torch = hub(&["config.json", "tokenizer.json", "pytorch_model.bin"], Mood::default());
-    says(&refused(NAME, &torch.endpoint, &[]), &["nothing that can be used"], &["safetensors"]);
+    says(&refused(NAME, &torch.endpoint, &[]), &["no usable model files"], &["safetensors"]);
     let ggufs = hub(&["a.gguf", "b.gguf"], Mood::default());
     says(&refused(NAME, &ggufs.endpoint, &[]), &["a.gguf, b.gguf"], &["tiny/Qwen3:FILE.gguf"]);
     let ended = refused("tiny/Qwen3:c.gguf", &ggufs.endpoint, &[]);
@@ -267,4 +271,62 @@ fn repositories_that_do_not_help() {
     let mood = Mood { boasts: 1 << 60, ..Mood::default() };
     let huge = Hub::start(NAME, repository(), mood);
     says(&refused(NAME, &huge.endpoint, &[]), &["MB are free"], &["HF_HOME"]);
+}
+
+const DEFAULT: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+const Q4_1: &str = "SmolLM2-135M-Instruct.Q4_1";
+
+/// Runs a command as a user whose home is the bench's folder.
+fn at_home(bench: &Bench, hub: &Hub, command: &str) -> Process {
+    let home = bench.path("").display().to_string();
+    let env = environment(&hub.endpoint, Path::new(""));
+    let mut env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (&**name, &**value)).collect();
+    env.extend([("HOME", &*home), ("XDG_CACHE_HOME", ""), ("XDG_DATA_HOME", "")]);
+    bench.spawn_with(&command.split_whitespace().collect::<Vec<_>>(), &env)
+}
+
+/// Starts a node and sends the request that it suggests, also with the default model's other
+/// names. Returns the name that it suggested.
+async fn try_it(bench: &Bench, hub: &Hub, flags: &str) -> Value {
+    let mut node = at_home(bench, hub, &format!("start {flags} {}", free_ports()));
+    eventually("it is ready", async || {
+        assert!(!node.has_ended(), "{}", node.stderr());
+        node.stdout().starts_with("ready ").then_some(())
+    })
+    .await;
+    let log = node.stderr();
+    let quoted: Vec<&str> = log.split_once("try it: curl").unwrap().1.split('\'').collect();
+    let mut body: Value = serde_json::from_str(quoted[5]).unwrap();
+    let suggested = body["model"].clone();
+    for name in [DEFAULT, Q4_1, "SmolLM2-135M-Instruct"] {
+        body["model"] = name.into();
+        assert_eq!(
+            http().post(quoted[1]).json(&body).send().await.unwrap().status(),
+            200,
+            "{name}"
+        );
+    }
+    suggested
+}
+
+#[tokio::test]
+async fn start_in_an_empty_home_downloads_the_default_model_once() {
+    let (bench, hub) = (Bench::new(), Hub::start(DEFAULT, repository(), Mood::default()));
+    assert_eq!(try_it(&bench, &hub, "").await, DEFAULT);
+    assert!(bench.path(".local/share/dynamo-node/node.key").exists());
+    assert_eq!(asked_for(&hub.asked(), "GET /store/model.safetensors"), 1);
+    for name in [Q4_1, "smollm2-135m-instruct"] {
+        assert_eq!(try_it(&bench, &hub, &format!("--model {name}")).await, DEFAULT);
+    }
+    let pulled = at_home(&bench, &hub, "pull").ended(PATIENCE);
+    assert_eq!(std::fs::read(Path::new(pulled.stdout.trim()).join(WEIGHTS)).unwrap(), weights());
+    assert_eq!(hub.asked(), []);
+}
+
+#[tokio::test]
+async fn the_default_model_of_7366b15_is_used_where_it_is_cached() {
+    let (bench, hub) = (Bench::new(), Hub::start(DEFAULT, repository(), Mood::default()));
+    copy_folder(&tiny(), &bench.path(".cache/dynamo-node/models").join(Q4_1));
+    assert_eq!(try_it(&bench, &hub, "").await, Q4_1);
+    assert_eq!(hub.asked(), []);
 }

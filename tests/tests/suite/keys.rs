@@ -78,9 +78,17 @@ fn a_wrong_file_of_keys_is_refused_in_words_without_its_keys() {
             0o600,
             "unknown field `keyz`",
         ),
-        (format!("[[tenant]]\nname = \"a b\"\nkeys = [\"{secret}\"]\n"), 0o600, "`a b` is not a valid tenant name"),
+        (
+            format!("[[tenant]]\nname = \"a b\"\nkeys = [\"{secret}\"]\n"),
+            0o600,
+            "`a b` is not a valid tenant name",
+        ),
         ("[[tenant]]\nname = \"a\"\nkeys = [\"short\"]\n".into(), 0o600, "16 or more"),
-        (format!("[[tenant]]\nname = \"a\"\nkeys = [\"{secret}\"]\n"), 0o640, "other users can read"),
+        (
+            format!("[[tenant]]\nname = \"a\"\nkeys = [\"{secret}\"]\n"),
+            0o640,
+            "other users can read",
+        ),
     ] {
         write(&file, &text, mode);
         let start = format!("start --engine mock --config {config} --data-dir d {}", free_ports());

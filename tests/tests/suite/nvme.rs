@@ -1,12 +1,12 @@
 //! The NVMe tier over restarts: a prefix is found again with the same answer after an orderly end and
-//! after kill -9, other nodes can fetch it, and a folder of another form is a clean miss.
+//! after kill -9, other nodes can fetch it, and another model leaves them alone.
 
+use crate::command::copy_folder;
 use crate::kit::{Cluster, eventually, with_config};
 use crate::models::{slow, tiny};
 use crate::prompts::text;
 use load::client::Outcome;
 use load::fleet::NodeOptions;
-use std::path::Path;
 use std::time::Duration;
 
 const DISK: &str = "[nvme]\nmib = 64\n";
@@ -100,41 +100,29 @@ async fn another_node_fetches_what_is_only_on_nvme() {
     assert!(cluster.metrics(0).await["dynamo_node_nvme_staged_total"] > 0.0);
 }
 
-fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
+#[tokio::test]
+async fn each_model_finds_its_own_blocks_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let [model, tuned] = ["model", "tuned"].map(|name| folder.path().join(name));
+    // Other weights with the same block layout.
+    copy_folder(&tiny(), &tuned);
+    let mut weights = std::fs::read(tuned.join("model.safetensors")).unwrap();
+    *weights.iter_mut().nth_back(3).unwrap() ^= 1;
+    std::fs::write(tuned.join("model.safetensors"), weights).unwrap();
+
+    copy_folder(&tiny(), &model);
+    let mut cluster = Cluster::start(&model, vec![with_config(DISK)]).await;
+    for seen_before in [false, true] {
+        for next in [slow(), &tuned, &tiny()] {
+            assert_eq!(on_disk(&cluster, 0).await > 0, seen_before);
+            let outcome = run(&cluster, 0, &text(3, 300)).await;
+            let expected = if seen_before { reusable(&outcome) * BLOCK } else { 0 };
+            assert_eq!(outcome.cached.nvme, expected, "{outcome:?}");
+            std::fs::remove_dir_all(&model).unwrap();
+            copy_folder(next, &model);
+            restarted(&mut cluster, 0, true).await;
         }
     }
-}
-
-#[tokio::test]
-async fn a_folder_of_another_form_is_a_clean_miss() {
-    let mut cluster = Cluster::start(&tiny(), vec![with_config(DISK)]).await;
-    let prompt = text(3, 300);
-    run(&cluster, 0, &prompt).await;
-    eventually("the prompt is on disk", async || (on_disk(&cluster, 0).await > 0).then_some(()))
-        .await;
-    cluster.fleet.node_mut(0).kill9().await.unwrap();
-
-    // Blocks of another model: wider, more layers.
-    let mut other = Cluster::start(slow(), vec![with_config(DISK)]).await;
-    let cold = run(&other, 0, &prompt).await;
-    other.fleet.node_mut(0).kill9().await.unwrap();
-    let [from, to] = [&cluster, &other].map(|c| c.fleet.node(0).data_dir().join("nvme"));
-    std::fs::remove_dir_all(&to).unwrap();
-    copy(&from, &to);
-    restarted(&mut other, 0, false).await;
-    assert_eq!(on_disk(&other, 0).await, 0);
-    let again = run(&other, 0, &prompt).await;
-    assert_eq!(again.cached.sum(), 0, "{again:?}");
-    assert_eq!(again.token_ids, cold.token_ids);
-    eventually("its own blocks are kept", async || (on_disk(&other, 0).await > 0).then_some(()))
-        .await;
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ pub enum NvmeError {
     /// Not one block fits.
     #[error(
         "the NVMe limit of {limit} bytes holds no block ({block} bytes with the probe area); raise \
-         it, or set it to 0 to go without"
+         it, or set it to 0 to turn the tier off"
     )]
     TooSmall {
         /// The limit.
@@ -40,6 +40,9 @@ pub enum NvmeError {
         /// The latest this release knows.
         known: u8,
     },
+    /// The folder holds blocks of another storage namespace. Nothing in it was changed.
+    #[error("the NVMe folder holds blocks with a different {0}; move it away")]
+    OtherLayout(&'static str),
     /// The slots of the DRAM pool are too small for the blocks.
     #[error("a DRAM slot of {slot} bytes holds no block of {block} bytes")]
     Pool {
@@ -110,8 +113,8 @@ pub struct Opened<D, I> {
 }
 
 impl<D: Disk, I: Index> Nvme<D, I> {
-    /// Opens what is on `disk` and `index`. A folder of another storage namespace, or whose
-    /// description is damaged, is begun anew; one of a later release is refused untouched.
+    /// Opens what is on `disk` and `index`. A folder whose description is damaged is emptied; one
+    /// of another storage namespace or of a later release is refused untouched.
     ///
     /// # Errors
     /// See [`NvmeError`].
@@ -167,7 +170,7 @@ fn former(index: &impl Index, storage: &StorageNamespace) -> Result<Former, Nvme
         }
         Err(Bad::Damaged) => Former::Fresh(Some("its description is damaged".to_owned())),
         Ok(meta) => match meta.storage.differs(storage) {
-            Some(field) => Former::Fresh(Some(format!("its blocks have another {field}"))),
+            Some(field) => return Err(NvmeError::OtherLayout(field)),
             None => Former::Ours(meta),
         },
     })
@@ -236,7 +239,7 @@ fn probe(disk: &impl Disk, now: UnixTime) -> Result<(), NvmeError> {
     let mut back = vec![0; length];
     disk.read_at(FileId::PROBE, 0, &mut back)?;
     if back != pattern {
-        return Err(DiskError::Io("the probe reads back other bytes".to_owned()).into());
+        return Err(DiskError::Io("a test write read back different bytes".to_owned()).into());
     }
     Ok(())
 }

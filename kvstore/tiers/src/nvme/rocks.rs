@@ -76,6 +76,13 @@ impl RocksIndex {
         Ok(Self { db, limit, commits: AtomicU64::new(0), over: AtomicBool::new(false) })
     }
 
+    /// Reads one value without changing the index; `None` when it is absent or cannot be read.
+    pub(super) fn peek(folder: &Path, key: &[u8]) -> Option<Vec<u8>> {
+        let mut options = options();
+        options.create_if_missing(false);
+        DB::open_for_read_only(&options, folder, false).ok()?.get(key).ok()?
+    }
+
     /// Removes an index and all it holds.
     ///
     /// # Errors

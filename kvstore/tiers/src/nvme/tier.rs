@@ -36,7 +36,7 @@ pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
 /// How to run the tier.
 #[derive(Clone)]
 pub struct NvmeConfig {
-    /// The node's data folder; the tier takes `nvme` in it.
+    /// The tier's folder, see [`super::folder_for`].
     pub dir: PathBuf,
     /// The form of the blocks, extents and limit.
     pub open: OpenOptions,
@@ -55,7 +55,7 @@ pub struct NvmeConfig {
 }
 
 impl NvmeConfig {
-    /// The usual settings for `limit` bytes of blocks under `dir/nvme`.
+    /// The usual settings for `limit` bytes of blocks in `dir`.
     pub fn new(dir: PathBuf, storage: StorageNamespace, limit: u64, clock: Clock) -> Self {
         let open = OpenOptions::new(storage, limit);
         let records = limit.checked_div(open.storage.block_bytes.max(1)).unwrap_or(0);
@@ -166,7 +166,7 @@ pub struct NvmeTier<M: Medium = Folder> {
 }
 
 impl NvmeTier<Folder> {
-    /// Opens or makes `config.dir/nvme` and starts the threads. Blocks while it reads the index
+    /// Opens or makes `config.dir` and starts the threads. Blocks while it reads the index
     /// (seconds per million blocks). Before it returns, `events` has been called once: with
     /// [`DiskEvent::Found`] (all blocks in one event, none in an empty one), or with
     /// [`DiskEvent::Quarantined`] when the disk does not work now.

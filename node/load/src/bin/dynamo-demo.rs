@@ -1,4 +1,4 @@
-//! `dynamo-demo`: three nodes serve an agent conversation, one is killed, the talk goes on.
+//! `dynamo-demo`: three nodes serve an agent conversation, one is killed, the others continue.
 #![allow(clippy::disallowed_methods)] // does I/O: waits for signals, asks for its own path
 
 use anyhow::Context;
@@ -7,9 +7,9 @@ use load::demo::{DemoOptions, demo};
 use load::fleet::interrupted;
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode, Stdio};
 
-/// Three nodes serve an agent conversation, one is killed, the talk goes on. Prints PASS, or FAIL
+/// Three nodes serve an agent conversation, one is killed, the others continue. Prints PASS, or FAIL
 /// and why.
 #[derive(Parser, Debug)]
 #[command(name = "dynamo-demo", version)]
@@ -17,7 +17,7 @@ struct Args {
     /// The node binary. Default: dynamo-node beside this program.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Model of every node: a name in the model cache, a folder or a GGUF file.
+    /// Model of every node: a folder, a GGUF file or a name on the Hugging Face hub.
     #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH")]
     model: Option<String>,
     /// Leave the nodes running until Ctrl-C.
@@ -45,6 +45,10 @@ fn binary(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
 
 async fn run(args: Args) -> anyhow::Result<bool> {
     let mut options = DemoOptions::new(binary(args.binary)?);
+    // Downloaded first, so that the progress shows and a slow link meets no timeout of the demo.
+    let mut pull = Command::new(&options.binary);
+    let pulled = pull.arg("pull").args(&args.model).stdout(Stdio::null()).status()?;
+    anyhow::ensure!(pulled.success(), "the model is not available");
     options.model = args.model;
     options.keep = args.keep;
     options.seed = args.seed;

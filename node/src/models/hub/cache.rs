@@ -164,7 +164,7 @@ impl Cache {
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|error| fault(&error))?;
         if lock.try_lock().is_err() {
-            tracing::info!(file = file.path, "another process fetches it; waiting");
+            tracing::info!(file = file.path, "another process is downloading this file; waiting");
             lock.lock().map_err(|error| fault(&error))?;
         }
         Ok(lock)
@@ -185,7 +185,7 @@ pub(super) fn is_commit(revision: &str) -> bool {
 pub(super) fn disk_fault(path: &Path, error: &io::Error) -> Fault {
     let help = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "the disk is full: free some space and start again, it goes on where it was; or name \
+            "the disk is full: free some space and start again to resume, or name \
              another folder in HF_HOME"
         }
         _ => "check the folder, or name another one in HF_HOME",

@@ -2,6 +2,7 @@
 
 use super::cache::{self, disk_fault};
 use super::plain;
+use super::progress::Progress;
 use crate::fault::Fault;
 use futures::StreamExt;
 use reqwest::header::{CONTENT_RANGE, ETAG, HeaderMap, HeaderValue, RANGE, RETRY_AFTER};
@@ -14,7 +15,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use zeroize::Zeroizing;
 
 /// Where the hub is by default.
@@ -29,8 +30,6 @@ const FIRST_WAIT: Duration = Duration::from_millis(500);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Largest list of files, in bytes.
 const LIST_MAX: usize = 64 << 20;
-/// Between two lines about a file that is being fetched.
-const PROGRESS: Duration = Duration::from_secs(5);
 
 /// True when the environment forbids to ask the hub.
 pub(super) fn offline() -> bool {
@@ -147,8 +146,8 @@ impl Hub {
         Fault::new(
             why,
             format!(
-                "check the way to {} (HF_ENDPOINT names another hub, HTTPS_PROXY a proxy); what is \
-                 there already is kept. --model takes a folder or GGUF file too",
+                "check the connection to {} (HF_ENDPOINT sets a mirror, HTTPS_PROXY a proxy) and \
+                 start again to resume, or give --model a local folder or GGUF file",
                 self.endpoint
             ),
         )
@@ -249,31 +248,26 @@ impl Hub {
                 return Err(self.refused(repo, &answer));
             }
             let mut pieces = answer.bytes_stream();
-            let mut told = Instant::now();
+            let mut progress = Progress::new(file, growing.length);
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|error| passing(&file.url, &error))?;
                 if file.size.is_some_and(|size| growing.length + piece.len() as u64 > size) {
                     growing.restart().map_err(disk)?;
-                    return Err(self.odd(&file.url, "more bytes come than it told"));
+                    return Err(self.odd(&file.url, "the file is longer than its reported size"));
                 }
                 growing.write(&piece).map_err(disk)?;
-                if told.elapsed() > PROGRESS {
-                    told = Instant::now();
-                    let mb = |bytes: u64| bytes / 1_000_000;
-                    let of = file.size.map(mb);
-                    tracing::info!(file = file.path, mb = mb(growing.length), of, "downloading");
-                }
+                progress.set(growing.length);
             }
         }
         let size = growing.length;
         let digest = growing.end().map_err(disk)?;
         let right = match file.size {
             Some(right) if right != size => {
-                Err(Trouble::Passing(format!("{}: {size} of {right} bytes came", file.url)))
+                Err(Trouble::Passing(format!("{}: received {size} of {right} bytes", file.url)))
             }
             // The hub names large files by their SHA-256, small ones otherwise.
             _ if file.etag.len() == 64 && !file.etag.eq_ignore_ascii_case(&digest) => {
-                let why = "what came has another SHA-256 than it should";
+                let why = "the download has the wrong SHA-256";
                 Err(Trouble::Damaged(format!("{}: {why}", file.url)))
             }
             _ => Ok(()),
@@ -334,14 +328,14 @@ impl Hub {
         let spelling = "check the spelling; --model takes a folder or GGUF file too";
         let fault = match (code.as_str(), status.as_u16()) {
             (_, 408 | 416 | 429 | 500..) => {
-                return Trouble::Passing(what("the hub cannot answer now"));
+                return Trouble::Passing(what("the hub is temporarily unavailable"));
             }
             ("GatedRepo", _) | (_, 403) => Fault::new(
-                what("its files are only for those who accepted its terms"),
+                what("access is limited to accounts that accepted its terms"),
                 format!("accept them at {at}, and set HF_TOKEN to a token of that account"),
             ),
             ("RevisionNotFound", _) => Fault::new(what("there is no such revision"), spelling),
-            ("EntryNotFound", _) => Fault::new(what("a file that it lists is gone"), spelling),
+            ("EntryNotFound", _) => Fault::new(what("a listed file is missing"), spelling),
             (_, 401) if self.token.is_some() => Fault::new(
                 what("there is no such repository, or HF_TOKEN may not read it"),
                 "check the spelling, and that HF_TOKEN is valid and may read it",
@@ -351,15 +345,15 @@ impl Hub {
                 format!("check the spelling; else accept its terms at {at} and set HF_TOKEN"),
             ),
             (_, 404) => Fault::new(what("there is no such repository"), spelling),
-            _ => Fault::new(what("the hub refuses"), spelling),
+            _ => Fault::new(what("the hub refused the request"), spelling),
         };
         Trouble::Final(fault)
     }
 
     fn odd(&self, url: &str, why: &str) -> Trouble {
         Trouble::Final(Fault::new(
-            format!("{url} did not answer as a hub does: {why}"),
-            "check HF_ENDPOINT and what stands between (proxies, portals)",
+            format!("unexpected response from {url}: {why}"),
+            "check HF_ENDPOINT and any proxies or captive portals",
         ))
     }
 }

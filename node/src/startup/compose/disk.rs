@@ -9,17 +9,24 @@ use protocol::disk::DiskEvent;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
-use tiers::nvme::{NvmeConfig, NvmeError, NvmeTier};
+use tiers::nvme::{NvmeConfig, NvmeError, NvmeTier, folder_for, folders_in};
 use tokio::sync::mpsc;
 
-/// A running tier and what it tells. The channel needs no limit: each event answers an operation, of
+/// A running tier and its events. The channel needs no limit: each event answers an operation, of
 /// which the block manager has a bounded number under way.
 pub(super) type Started = (Arc<NvmeTier>, mpsc::UnboundedReceiver<DiskEvent>);
 
-/// Opens the tier and reads its index; `None` when there is to be none. Slow, and blocking.
+/// Left free for the indexes and records when other models' folders have filled the disk.
+const RESERVE: u64 = 1 << 30;
+
+const WRITABLE: &str = "make nvme.dir writable for this user (under systemd, also list it in \
+    ReadWritePaths= with `systemctl edit dynamo-node`), or set nvme.mib = 0 to turn the tier off";
+
+/// Opens the model's tier and reads its index; `None` when it is off. Slow, and blocking.
 pub(super) fn start(
     config: &Config,
     storage: &StorageNamespace,
+    model: &[u8; 32],
     dram: &Arc<Pool>,
     clock: Clock,
 ) -> Result<Option<Started>, Fault> {
@@ -30,19 +37,21 @@ pub(super) fn start(
         return Ok(None);
     }
     let unusable = |error: std::io::Error| {
-        Fault::new(
-            format!("cannot use {} for the NVMe tier: {error}", dir.display()),
-            "check nvme.dir, or set nvme.mib to 0 to go without",
-        )
+        Fault::new(format!("cannot use {} for the NVMe tier: {error}", dir.display()), WRITABLE)
     };
     std::fs::create_dir_all(dir).map_err(unusable)?;
-    let limit = settings.mib.bytes(room(dir).map_err(unusable)?);
-    let whole = rustix::fs::statvfs(dir).map_err(|error| unusable(error.into()))?;
-    let whole = whole.f_blocks.saturating_mul(whole.f_frsize);
+    if let Err(error) = rustix::fs::access(dir, rustix::fs::Access::WRITE_OK) {
+        tracing::warn!("cannot write to {}: {error}; {WRITABLE}", dir.display());
+    }
+    let disk = rustix::fs::statvfs(dir).map_err(|error| unusable(error.into()))?;
+    let [whole, free] = [disk.f_blocks, disk.f_bavail].map(|n| n.saturating_mul(disk.f_frsize));
+    let folders = folders_in(dir);
+    // All folders count, or filling one would shrink the others at their next start.
+    let limit = settings.mib.bytes(folders.iter().map(|f| used(f)).fold(free, u64::saturating_add));
     if limit > whole {
         return Err(Fault::new(
             format!(
-                "nvme.mib is {}, the disk of {} has {}",
+                "nvme.mib is {}, but the disk of {} has only {} MiB",
                 limit >> 20,
                 dir.display(),
                 whole >> 20
@@ -50,31 +59,46 @@ pub(super) fn start(
             "make nvme.mib smaller, or name a folder on another disk with nvme.dir",
         ));
     }
+    let folder = folder_for(dir, storage.id(), model);
+    let others: Vec<_> = folders.iter().filter(|other| **other != folder).collect();
+    for other in &others {
+        tracing::info!(
+            dir = %other.display(), mib = used(other) >> 20,
+            "keeping the NVMe folder of another model; delete it to free its space"
+        );
+    }
+    let room = used(&folder).saturating_add(free.saturating_sub(RESERVE));
+    let crowded = !others.is_empty() && room < limit;
+    if crowded {
+        tracing::warn!(
+            mib = room >> 20,
+            "the NVMe tier is smaller than configured; delete other models' folders and restart"
+        );
+    }
+    let limit = if crowded { room } else { limit };
     if limit == 0 {
-        tracing::info!(dir = %dir.display(), "no NVMe tier: too little of the disk is free");
+        tracing::info!(dir = %dir.display(), "no NVMe tier: the disk has too little free space");
         return Ok(None);
     }
     let now = Arc::new(move || clock.now());
-    let tier = NvmeConfig::new(dir.clone(), storage.clone(), limit, now);
+    let tier = NvmeConfig::new(folder, storage.clone(), limit, now);
     let tier = NvmeConfig { threads: settings.threads, ..tier };
     let (told, events) = mpsc::unbounded_channel();
     let tell = Arc::new(move |event| drop(told.send(event)));
     match NvmeTier::start(tier, dram.clone(), tell) {
         Ok(tier) => Ok(Some((Arc::new(tier), events))),
-        Err(error @ NvmeError::TooSmall { .. }) if settings.mib == NvmeSize::Auto => {
+        Err(error @ NvmeError::TooSmall { .. }) if crowded || settings.mib == NvmeSize::Auto => {
             tracing::info!(%error, "no NVMe tier");
             Ok(None)
         }
-        Err(error) => {
-            Err(Fault::new(error, "see above, or set nvme.mib to 0 to go without the NVMe tier"))
-        }
+        Err(error) => Err(Fault::new(
+            error,
+            format!(
+                "check the NVMe folders in {}, or set nvme.mib = 0 to turn the tier off",
+                dir.display()
+            ),
+        )),
     }
-}
-
-/// Bytes that are free on the disk of `dir`, or the tier's already.
-fn room(dir: &Path) -> std::io::Result<u64> {
-    let disk = rustix::fs::statvfs(dir)?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(used(&dir.join("nvme"))))
 }
 
 /// Bytes that a folder takes.

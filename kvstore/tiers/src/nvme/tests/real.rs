@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const BLOCK: u64 = 20_000;
+const MODEL: [u8; 32] = [1; 32];
 
 struct Node {
     tier: NvmeTier,
@@ -25,7 +26,8 @@ struct Node {
 fn config(dir: &Path, maker: &Maker, slots: u64) -> NvmeConfig {
     let start = Instant::now();
     let clock: Clock = Arc::new(move || Time(start.elapsed().as_nanos() as u64));
-    let mut config = NvmeConfig::new(dir.to_owned(), maker.storage.clone(), 0, clock);
+    let folder = folder_for(dir, maker.storage.id(), &MODEL);
+    let mut config = NvmeConfig::new(folder, maker.storage.clone(), 0, clock);
     config.open = options(maker, slots);
     config.backoff = (Span::millis(20), Span::millis(50));
     config
@@ -141,7 +143,7 @@ fn a_folder_has_one_owner() {
 }
 
 #[test]
-fn another_dtype_finds_nothing_and_a_later_release_is_refused_untouched() {
+fn a_later_release_is_refused_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(dir.path(), 3);
     let block = node.maker.block(1, None);
@@ -161,14 +163,41 @@ fn another_dtype_finds_nothing_and_a_later_release_is_refused_untouched() {
     let mut node = Node::start(dir.path(), 3);
     assert_eq!(node.found().len(), 1);
     assert!(verified(&node.read(0, block.key)));
-    drop(node);
-    let mut other = Maker::new(BLOCK);
-    other.storage.kv_dtype = "bf16".into();
-    let mut node = Node::try_start(dir.path(), other, 3).unwrap();
-    assert_eq!(node.found(), []);
-    assert!(node.tier.status().report.fresh.unwrap().contains("kv_dtype"));
-    let block = node.maker.block(1, None);
-    assert!(node.write(0, &block) && verified(&node.read(0, block.key)));
+}
+
+#[test]
+fn each_layout_finds_its_own_blocks_again() {
+    for written_by_7366b15 in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        for (dtype, expected) in [("f32", 0), ("bf16", 0), ("f32", 1), ("bf16", 1)] {
+            let mut maker = Maker::new(BLOCK);
+            maker.storage.kv_dtype = dtype.into();
+            let mut node = Node::try_start(dir.path(), maker, 3).unwrap();
+            let block = node.maker.block(1, None);
+            assert_eq!(node.found().len(), expected, "{dtype}");
+            assert!(expected == 1 || node.write(0, &block));
+            assert!(verified(&node.read(0, block.key)));
+            if written_by_7366b15 {
+                let _ = std::fs::remove_file(dir.path().join("nvme/owner"));
+            }
+        }
+        assert_eq!(folders_in(dir.path()).len(), 2);
+    }
+}
+
+#[test]
+fn models_of_one_layout_share_only_a_folder_of_7366b15() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(Node::start(dir.path(), 3));
+    let first = dir.path().join("nvme");
+    let folder = |model| folder_for(dir.path(), Maker::new(BLOCK).storage.id(), &model);
+    assert_eq!(folder(MODEL), first);
+    assert!(folder([2; 32]) != first && folder([2; 32]) != folder([3; 32]));
+    // After a rollback, that release reused the folder for this layout.
+    std::fs::write(first.join("owner"), "0000000000000000-0000000000000000").unwrap();
+    assert_eq!(folder([2; 32]), first);
+    std::fs::remove_file(first.join("owner")).unwrap();
+    assert!(folder([2; 32]) == first && folder(MODEL) == first);
 }
 
 #[test]

@@ -84,7 +84,7 @@ fn a_smaller_limit_shrinks_before_anything_is_served() {
 }
 
 #[test]
-fn another_namespace_begins_anew_and_a_later_release_is_left_alone() {
+fn another_namespace_and_a_later_release_are_left_alone() {
     let maker = Maker::new(4096);
     let (disk, index) = sim();
     let options = options(&maker, 4);
@@ -98,11 +98,8 @@ fn another_namespace_begins_anew_and_a_later_release_is_left_alone() {
     ] {
         let mut other = options.clone();
         change(&mut other.storage);
-        let opened = open_sim(&disk, &index, &other).unwrap();
-        assert!(opened.report.fresh.unwrap().contains(field));
-        assert_eq!((opened.found.len(), index.len(), disk.used()), (0, 1, SECTOR));
-        let nvme = open_sim(&disk, &index, &options).unwrap().nvme;
-        chain(&maker, &nvme, 4);
+        assert_eq!(open_sim(&disk, &index, &other).unwrap_err(), NvmeError::OtherLayout(field));
+        assert_eq!(open_sim(&disk, &index, &options).unwrap().found.len(), 4);
     }
     let newer = super::super::record::seal_as(2, META_KEY, &"of a later release").unwrap();
     index.plant(META_KEY, &newer);

@@ -53,7 +53,7 @@ pub trait Medium: Send + Sync + 'static {
     fn reset(&self) -> Result<(), NvmeError>;
 }
 
-/// `DIR/nvme`: `lock`, `version`, `extents/` and `index/`.
+/// A folder with `lock`, `version`, `extents/` and `index/`.
 #[derive(Debug)]
 pub struct Folder {
     dir: PathBuf,
@@ -63,9 +63,9 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// The folder `nvme` in `dir`; nothing is touched yet.
+    /// Nothing is touched yet.
     pub fn new(dir: &Path, index_limit: u64) -> Self {
-        Self { dir: dir.join("nvme"), index_limit, lock: Mutex::new(None) }
+        Self { dir: dir.to_owned(), index_limit, lock: Mutex::new(None) }
     }
 
     fn take(&self) -> Result<(), NvmeError> {
