@@ -358,6 +358,8 @@ impl Tier {
                 held.pin = None;
                 self.pins_refused += 1;
             }
+            // Each turn renews its claim on thousands of blocks, so a renewal skips the lookup in
+            // `sessions`.
             if held.owner.session.is_some() && !node.claims.is_of(&held.owner) {
                 self.sessions.entry(Arc::clone(&held.owner)).or_default().insert(slot);
             }

@@ -102,7 +102,7 @@ pub enum EventRun {
         /// Which.
         holder: Holder,
     },
-    /// A prefill is under way that will store these (single-flight, design §4.3).
+    /// A prefill is under way that will store these (single-flight).
     Computing {
         /// Form of the bytes.
         storage: StorageId,

@@ -31,7 +31,7 @@ pub struct Source {
     pub deadline: Span,
 }
 
-/// The parts of a placement's cost in milliseconds (design §4.3).
+/// The parts of a placement's cost in milliseconds.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize, Debug, Default)]
 pub struct Estimate {
     /// Waiting behind earlier work.

@@ -1,4 +1,4 @@
-//! Who may belong: join tokens, membership certificates, swarm key and salt root (design §4.10).
+//! Who may belong: join tokens, membership certificates, swarm key and salt root.
 
 use crate::id::{ClusterId, NodeId};
 use crate::sign::{Keypair, Signature};

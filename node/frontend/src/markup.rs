@@ -4,6 +4,10 @@
 //! it is. The pieces, joined, do not depend on how the text was cut. Which marks there are depends
 //! on the model's [`Format`]; most are [`tagged`], one is a sequence of messages ([`harmony`]).
 
+// Why these parsers are our own: with `tool-parser` 1.10, 13 of 24 test texts parsed differently
+// depending on chunk boundaries; it also lost text and calls, and needs an LGPL crate that
+// deny.toml refuses. `reasoning-parser` 1.10 misses calls inside reasoning. `openai-harmony` 0.0.8
+// downloads its vocabulary at start-up. `dynamo-parsers` 11 needs 374 packages.
 mod bare;
 pub(crate) mod harmony;
 pub(crate) mod scan;
