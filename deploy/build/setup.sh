@@ -26,7 +26,7 @@ libclang_candidates() {
     if [ -n "${LIBCLANG_PATH:-}" ]; then
         echo "$LIBCLANG_PATH"
     else
-        "${LLVM_CONFIG_PATH:-llvm-config}" --libdir
+        "${LLVM_CONFIG_PATH:-llvm-config}" --libdir || true
         echo "${LD_LIBRARY_PATH:-}:${LIBRARY_PATH:-}" | tr : '\n'
         printf '%s\n' /usr/local/llvm*/lib* /usr/local/lib*/*/*/ /usr/local/lib*/*/ /usr/local/lib* \
             /usr/lib*/*/*/ /usr/lib*/*/ /usr/lib*
@@ -50,7 +50,7 @@ int main(int argc, char **argv) {
 }
 CODE
     # bindgen also takes the headers of a clang program, where there is one.
-    headers=$("${CLANG_PATH:-clang}" -print-resource-dir)
+    headers=$("${CLANG_PATH:-clang}" -print-resource-dir || true)
     "$probe" "$probe.h" ${headers:+"-isystem$headers/include"}
 }
 

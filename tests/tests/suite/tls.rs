@@ -95,7 +95,7 @@ fn wrong_settings_of_tls_are_refused_in_words() {
     let (port, cluster) = ports();
     let (admin, _) = ports();
     let cases = [
-        ("chain.pem", None, true, 2, "http.tls_key go together"),
+        ("chain.pem", None, true, 2, "http.tls_key must be set together"),
         ("chain.pem", Some("key.pem"), false, 2, "listener of their own"),
         ("nowhere.pem", Some("key.pem"), true, 1, "nowhere.pem"),
         ("key.pem", Some("key.pem"), true, 1, "no certificate"),

@@ -61,6 +61,6 @@ fn what_of_a_repository_is_the_model() {
     assert!(other.contains("no file z.gguf") && other.contains("x.gguf, y.gguf"), "{other}");
     for files in [&["pytorch_model.bin", "config.json"][..], &["adapter_model.safetensors"], &[]] {
         let nothing = chosen("a/b", files).unwrap_err();
-        assert!(nothing.contains("nothing that can be used"), "{nothing}");
+        assert!(nothing.contains("no usable model files"), "{nothing}");
     }
 }
