@@ -122,7 +122,7 @@ async fn wrong_responses_requests() {
 400 | input[1].output: missing | {"input": [{"type": "function_call", "name": "w"}, {"type": "function_call_output"}]}
 400 | input[0].name: missing | {"input": [{"type": "function_call"}]}
 400 | input[0].id: item `x` was not found | {"input": [{"type": "item_reference", "id": "x"}]}
-400 | input[0].type: `dream` | {"input": [{"type": "dream"}]}
+400 | input[0].type: input items of type `dream` | {"input": [{"type": "dream"}]}
 400 | previous_response_id: response `resp_1` was not found | {"input": "x", "previous_response_id": "resp_1"}
 400 | conversation: conversations are not supported | {"input": "x", "conversation": "c"}
 400 | background: | {"input": "x", "background": true}
