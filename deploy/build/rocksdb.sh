@@ -48,7 +48,7 @@ flock 9
 set -- ./*.cc
 units=$#
 memory=$(awk '/^MemAvailable/ { print $2 }' /proc/meminfo)
-jobs=${CARGO_BUILD_JOBS:-$(nproc)}
+case ${CARGO_BUILD_JOBS:-} in [1-9]*) jobs=$CARGO_BUILD_JOBS ;; *) jobs=$(nproc) ;; esac
 [ "$((memory / kib_per_job))" -ge "$jobs" ] || jobs=$((memory / kib_per_job))
 [ "$jobs" -ge 1 ] || jobs=1
 

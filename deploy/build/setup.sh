@@ -9,7 +9,7 @@ have() { command -v "$1" >/dev/null 2>&1; }
 
 # RocksDB needs C++20 as of GCC 11. rustc links with cc.
 compilers_work() {
-    have cc && have ar && have "$(echo "${CC:-cc}" | cut -d' ' -f1)" &&
+    have cc && have ar && echo '#include <stdio.h>' | ${CC:-cc} -x c -c -o "$probe" - &&
         ${CXX:-c++} -std=c++20 -x c++ -o "$probe" - <<'CODE'
 #include <bit>
 enum class E { a };
@@ -85,12 +85,12 @@ check_packages() {
     rm -f "$probe" "$probe.h"
     case "$missing" in *g++*)
         [ -z "${CC:-}${CXX:-}" ] ||
-            fail "CC='${CC:-}' CXX='${CXX:-}' cannot compile C++20 (see $cache/checks.log)" "unset them, or set them to GCC 11 or newer"
+            fail "CC='${CC:-}' CXX='${CXX:-}' cannot compile C and C++20 (see $cache/checks.log)" "unset them, or set them to GCC 11 or newer"
         ;;
     esac
     case "$missing" in *libclang*)
         [ -z "${LIBCLANG_PATH:-}" ] ||
-            fail "LIBCLANG_PATH=$LIBCLANG_PATH has no working libclang (see $cache/checks.log)" "unset it, or set it to the folder of libclang.so"
+            fail "LIBCLANG_PATH=$LIBCLANG_PATH has no working libclang" "unset it, or set it to the folder of libclang.so"
         ;;
     esac
 }
@@ -120,7 +120,7 @@ rust_is_new() {
 
 install_rust() {
     remedy="install Rust 1.$rust_min or newer (https://rustup.rs) and run this again"
-    say "installing Rust with rustup"
+    say "installing Rust with rustup, which adds it to PATH in your shell profile"
     curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs -o "$cache/rustup.sh" ||
         fail "cannot download rustup" "$remedy"
     sh "$cache/rustup.sh" -y -q --profile minimal --component clippy --component rustfmt >"$cache/rustup.log" 2>&1 ||

@@ -69,7 +69,7 @@ pub(crate) enum Command {
     },
     /// Simulate clusters in virtual time with seeded faults, and check the invariants.
     Sim(SimArgs),
-    /// Download a model, check it and print its path. `start` also downloads what is missing.
+    /// Download a model, verify its weights and print its path. `start` also downloads what is missing.
     Pull {
         /// A name as for `start --model` [default: SmolLM2-135M-Instruct].
         #[arg(env = "DYNAMO_MODEL")]
@@ -131,7 +131,8 @@ pub(crate) struct NodeArgs {
     /// Log format on stderr: text or json.
     #[arg(long, env = "DYNAMO_LOG_FORMAT", value_name = "FORMAT")]
     pub(crate) log_format: Option<String>,
-    /// Give this data folder a new identity (after it was copied to another machine).
+    /// Give this data folder a new identity and forget its cluster. Use it once, after copying the
+    /// folder to another machine or to join another cluster.
     #[arg(long)]
     pub(crate) new_identity: bool,
 }

@@ -86,6 +86,7 @@ pub(crate) async fn status(args: &StatusArgs) -> Result<(), Fault> {
     for node in status["nodes"].as_array().into_iter().flatten() {
         print(row(node, node["id"] == status["self"]));
     }
+    print("(* is this node; boot counts starts; engine, dram and nvme count KV blocks)");
     print(format_args!(
         "index: {} entries, {} bytes",
         status["index"]["entries"], status["index"]["bytes"]

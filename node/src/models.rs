@@ -40,13 +40,13 @@ fn is_default(name: &str) -> bool {
     [DEFAULT, DEFAULT_Q4_1].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// The file or folder behind a name or path, downloaded if need be, and its repository on the hub.
-fn locate(name: &str) -> Result<(PathBuf, Option<String>), Fault> {
+/// The file or folder behind a name or path, downloaded if need be, and its name on the hub.
+fn locate(name: &str) -> Result<(PathBuf, Option<hub::Name>), Fault> {
     if Path::new(name).exists() {
         return Ok((name.into(), None));
     }
     if let Some(name) = hub::Name::parse(name) {
-        return Ok((hub::get(&name)?, Some(name.repo)));
+        return Ok((hub::get(&name)?, Some(name)));
     }
     if name.contains('/') || name.ends_with(".gguf") {
         return Err(unknown(format!("there is no model at {name}")));
@@ -57,11 +57,12 @@ fn locate(name: &str) -> Result<(PathBuf, Option<String>), Fault> {
     // Once it is cached, the default model needs no network and does not change unasked.
     let name = hub::Name::main(DEFAULT_REPO);
     let path = hub::cached(&name).map_or_else(|| hub::get(&name), Ok)?;
-    Ok((path, Some(name.repo)))
+    Ok((path, Some(name)))
 }
 
 fn unknown(message: String) -> Fault {
-    let help = "give --model an existing folder or GGUF file, or a name on the Hugging Face hub";
+    let help =
+        "the model (--model) must be a folder, a GGUF file or a name on the Hugging Face hub";
     Fault::new(message, format!("{help} ({})", hub::SYNTAX))
 }
 
@@ -126,8 +127,8 @@ pub(crate) fn open(config: &EngineConfig) -> Result<Opened, Fault> {
     let (model, repo) = if wanted == Model::BUILTIN {
         (Model::builtin().map_err(|error| Fault::new(error, BUG))?, None)
     } else {
-        let (path, repo) = locate(wanted)?;
-        (read(&path)?, repo)
+        let (path, on_hub) = locate(wanted)?;
+        (read(&path, on_hub.as_ref())?, on_hub.map(|name| name.repo))
     };
     let name = match config.served_name.as_str() {
         "" => repo.unwrap_or_else(|| model.name().to_owned()),
@@ -141,18 +142,27 @@ pub(crate) fn open(config: &EngineConfig) -> Result<Opened, Fault> {
     Ok(Opened { model: Arc::new(model), name, aliases })
 }
 
-fn read(path: &Path) -> Result<Model, Fault> {
+fn read(path: &Path, on_hub: Option<&hub::Name>) -> Result<Model, Fault> {
     let today = Some(Date::of_unix(Clock::unix().0));
-    Model::open_with(path, &OpenOptions { today })
-        .map_err(|error| Fault::new(format!("{}: {error}", path.display()), "check --model"))
+    Model::open_with(path, &OpenOptions { today }).map_err(|error| {
+        let help = on_hub.map_or("check --model".to_owned(), |name| {
+            let folder = hub::folder(name);
+            format!("delete {} to download it again, or choose another --model", folder.display())
+        });
+        Fault::new(format!("{}: {error}", path.display()), help)
+    })
 }
 
 /// `dynamo-node pull`: downloads a model, checks it and prints its path.
 pub(crate) async fn pull(name: Option<String>) -> Result<(), Fault> {
     crate::logging::start(&LogConfig::default())?;
     let pulled = tokio::task::spawn_blocking(move || {
-        let (path, _) = locate(name.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT))?;
-        read(&path).map(|_| crate::print::print(path.display()))
+        let name = name.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT);
+        let (mut path, on_hub) = locate(name)?;
+        if let Some(name) = &on_hub {
+            path = hub::repair(name, path)?;
+        }
+        read(&path, on_hub.as_ref()).map(|_| crate::print::print(path.display()))
     });
     pulled.await.map_err(|error| Fault::new(error, BUG))?
 }

@@ -76,8 +76,7 @@ impl Home {
         let config = Config::load(args)?;
         crate::logging::start(&config.log)?;
         let dir = &config.node.data_dir;
-        let help =
-            "choose a folder this user can write with --data-dir; one process uses it at a time";
+        let help = "stop any node that uses this folder, or choose a writable one with --data-dir (default: below $HOME)";
         std::fs::create_dir_all(dir).map_err(|error| {
             Fault::new(format!("cannot create {}: {error}", dir.display()), help)
         })?;

@@ -36,7 +36,7 @@ bare() {
 }
 
 container() {
-    systemd-nspawn --quiet --register=no --keep-unit --console=pipe --directory "$root" \
+    systemd-nspawn --quiet --register=no --keep-unit --console=pipe --machine "fresh-$$" --directory "$root" \
         --bind-ro "$(rustc --print sysroot):/opt/rust" --bind "$work/dist:/dist" "$@" </dev/null
 }
 

@@ -115,6 +115,24 @@ pub(crate) fn get(name: &Name) -> Result<PathBuf, Fault> {
     }
 }
 
+/// The repository's folder in the cache.
+pub(crate) fn folder(name: &Name) -> PathBuf {
+    Cache::of_environment(&name.repo).repo()
+}
+
+/// Downloads again those files of the model at `path` that no longer have their SHA-256.
+pub(crate) fn repair(name: &Name, path: PathBuf) -> Result<PathBuf, Fault> {
+    let files = match std::fs::read_dir(&path) {
+        Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+        Err(_) => vec![path.clone()],
+    };
+    let mut removed = false;
+    for file in files {
+        removed |= cache::remove_if_damaged(&file).map_err(|e| cache::disk_fault(&file, &e))?;
+    }
+    if removed { get(name) } else { Ok(path) }
+}
+
 /// What is in the cache instead of what the hub did not give.
 fn in_its_place(
     kept: Option<PathBuf>,

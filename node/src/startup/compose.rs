@@ -92,7 +92,7 @@ fn serve_model(home: &Home, clock: Clock) -> Result<Served, Fault> {
     };
     let started = engines::start(config, start)?;
     tracing::info!(
-        "a prompt and its answer can have {} tokens; the model allows {} and {} sets the KV pool",
+        "the context is {} tokens; for longer prompts, both the model's limit ({}) and {} must allow them",
         started.spec().context,
         model.config().max_position,
         if config.is_mock() { "engine.mock.kv_tokens" } else { "engine.kv_tokens" },

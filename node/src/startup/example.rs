@@ -12,7 +12,7 @@ pub(super) fn curl(http: &HttpConfig, mut address: SocketAddr, model: &str) -> S
         _ => {}
     }
     let messages = [json!({"role": "user", "content": "Why is the sky blue?"})];
-    let body = json!({"model": model, "messages": messages, "max_tokens": 48});
+    let body = json!({"model": model, "messages": messages, "max_tokens": 48, "temperature": 0});
     let body = body.to_string().replace('\'', r"'\''");
     let key = if http.keys.is_some() { " -H \"authorization: Bearer $API_KEY\"" } else { "" };
     let url = http.url(address);

@@ -330,3 +330,25 @@ async fn the_default_model_of_7366b15_is_used_where_it_is_cached() {
     assert_eq!(try_it(&bench, &hub, "").await, Q4_1);
     assert_eq!(hub.asked(), []);
 }
+
+#[test]
+fn pull_repairs_the_cache_and_start_names_the_damaged_folder() {
+    let (bench, hub) = (Bench::new(), Hub::start(DEFAULT, repository(), Mood::default()));
+    let pull = || {
+        let ended = at_home(&bench, &hub, "pull").ended(PATIENCE);
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        Path::new(ended.stdout.trim()).to_owned()
+    };
+    let folder = pull();
+    std::fs::remove_file(folder.join("tokenizer.json").canonicalize().unwrap()).unwrap();
+    assert!(pull().join("tokenizer.json").is_file());
+
+    let mut changed = weights();
+    *changed.last_mut().unwrap() ^= 1;
+    std::fs::write(folder.join(WEIGHTS), changed).unwrap();
+    assert!(std::fs::read(pull().join(WEIGHTS)).unwrap() == weights());
+
+    std::fs::write(folder.join(WEIGHTS), "cut").unwrap();
+    let ended = at_home(&bench, &hub, &format!("start {}", free_ports())).ended(PATIENCE);
+    says(&ended, &["damaged"], &["delete", "models--HuggingFaceTB--SmolLM2-135M-Instruct to"]);
+}

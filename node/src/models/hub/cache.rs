@@ -1,9 +1,10 @@
 //! The cache of the hub's own tools: blobs by their digest, a folder of links per commit.
 
-use super::fetch::{Hub, Remote, Trouble};
+use super::fetch::{Hub, Remote, Trouble, hash_rest, hex};
 use super::plain;
 use crate::fault::Fault;
 use crate::models::cache_home;
+use sha2::Sha256;
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -40,7 +41,7 @@ impl Cache {
         Self { root, folder: format!("models--{}", repo.replace('/', "--")) }
     }
 
-    fn repo(&self) -> PathBuf {
+    pub(super) fn repo(&self) -> PathBuf {
         self.root.join(&self.folder)
     }
 
@@ -82,7 +83,7 @@ impl Cache {
                 let path = entry.path();
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                     folders.push(path);
-                } else if let Ok(name) = path.strip_prefix(&root) {
+                } else if let (true, Ok(name)) = (path.is_file(), path.strip_prefix(&root)) {
                     files.push(name.to_string_lossy().into_owned());
                 }
                 if files.len() + folders.len() > FILES_MAX {
@@ -169,6 +170,22 @@ impl Cache {
         }
         Ok(lock)
     }
+}
+
+/// Removes the blob behind a link if it is named by a SHA-256 that it does not have.
+pub(super) fn remove_if_damaged(link: &Path) -> io::Result<bool> {
+    let Ok(blob) = link.canonicalize() else { return Ok(false) };
+    let name = blob.file_name().unwrap_or_default().to_string_lossy();
+    if name.len() != 64 || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(false);
+    }
+    let mut digest = Sha256::default();
+    hash_rest(&mut File::open(&blob)?, &mut digest)?;
+    if name.eq_ignore_ascii_case(&hex(digest)) {
+        return Ok(false);
+    }
+    tracing::warn!("{} is damaged; downloading it again", link.display());
+    fs::remove_file(&blob).map(|()| true)
 }
 
 /// Where a file grows until it is whole.

@@ -389,16 +389,8 @@ impl Growing {
             growing.restart()?;
             return Ok(growing);
         }
-        let mut buffer = vec![0; 1 << 20];
-        loop {
-            match growing.file.read(&mut buffer)? {
-                0 => return Ok(growing),
-                n => {
-                    growing.digest.update(buffer.get(..n).unwrap_or_default());
-                    growing.length += n as u64;
-                }
-            }
-        }
+        growing.length = hash_rest(&mut growing.file, &mut growing.digest)?;
+        Ok(growing)
     }
 
     fn restart(&mut self) -> io::Result<()> {
@@ -418,6 +410,21 @@ impl Growing {
     /// Makes it durable; returns the SHA-256 of all of it.
     fn end(self) -> io::Result<String> {
         self.file.sync_all()?;
-        Ok(self.digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+        Ok(hex(self.digest))
     }
+}
+
+/// Reads a file to its end into `digest`; returns its length.
+pub(super) fn hash_rest(file: &mut File, digest: &mut Sha256) -> io::Result<u64> {
+    let mut buffer = vec![0; 1 << 20];
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return file.stream_position(),
+            n => digest.update(&buffer[..n]),
+        }
+    }
+}
+
+pub(super) fn hex(digest: Sha256) -> String {
+    digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }

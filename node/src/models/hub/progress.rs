@@ -22,6 +22,8 @@ impl<'a> Progress<'a> {
             _ => ProgressBar::hidden(),
         };
         let bar = bar.with_message(file.path.clone()).with_position(bytes);
+        // Keeps those bytes out of the rate.
+        bar.tick();
         bar.reset_eta();
         Self { file, bar: bar.with_finish(ProgressFinish::AndClear), logged: Instant::now() }
     }

@@ -72,7 +72,7 @@ pub(super) fn start(
     if crowded {
         tracing::warn!(
             mib = room >> 20,
-            "the NVMe tier is smaller than configured; delete other models' folders and restart"
+            "the NVMe tier is reduced to keep 1 GiB free; delete other models' folders and restart"
         );
     }
     let limit = if crowded { room } else { limit };

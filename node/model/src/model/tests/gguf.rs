@@ -111,6 +111,17 @@ fn llama_rows_come_back_into_halves() {
     assert_eq!(model.weights().tensor("lm_head.weight").unwrap().len(), 257 * 32);
 }
 
+/// Prefix hashes derive from it: another digest would lose the blocks on disk and on older nodes.
+#[test]
+fn the_digest_of_quantised_weights_stays() {
+    let model = open(&llama()).unwrap();
+    let digest = blake3::Hash::from(model.weights().digest(model.config()));
+    assert_eq!(
+        digest.to_string(),
+        "c68c9378f9c19cb2c5b170bcbcd1ca03224b341562783010017f00c311c7d5cd"
+    );
+}
+
 #[test]
 fn qwen3_rows_stay() {
     let ones = [1.0; 16];
