@@ -73,7 +73,7 @@ start_alone() {
     apt_install curl ca-certificates
     add_user
     as_user "$1" start >/tmp/out 2>/tmp/log &
-    timed eventually grep -q '^ready' /tmp/out
+    eventually grep -q '^ready' /tmp/out
     answers </tmp/log
     "$1" leave
     wait $!

@@ -30,11 +30,13 @@ pub struct NodeOptions {
     pub args: Vec<String>,
     /// Whether it is expected to have an engine.
     pub serving: bool,
+    /// Its binary, instead of the fleet's.
+    pub binary: Option<PathBuf>,
 }
 
 impl Default for NodeOptions {
     fn default() -> Self {
-        Self { config: String::new(), args: Vec::new(), serving: true }
+        Self { config: String::new(), args: Vec::new(), serving: true, binary: None }
     }
 }
 
@@ -94,7 +96,7 @@ impl FleetOptions {
             }
         }
         Launch {
-            binary: self.binary.clone(),
+            binary: node.binary.unwrap_or_else(|| self.binary.clone()),
             index,
             folder: root.join(format!("n{index}")),
             config: [self.config.as_str(), node.config.as_str()].join("\n"),

@@ -32,6 +32,7 @@ mod mock;
 mod netns;
 mod nvme;
 mod pressure;
+mod released;
 mod requests;
 mod silence;
 mod sim;

@@ -1,0 +1,78 @@
+//! This build and the last release: each opens the other's data folder, and they form one cluster.
+
+use crate::kit::{Cluster, PATIENCE, binary, with_config};
+use crate::models::tiny;
+use crate::prompts::text;
+use load::fleet::NodeOptions;
+use serde_json::json;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+const ENGINES: [&str; 2] = ["mock", "embedded"];
+
+fn released() -> Option<PathBuf> {
+    let binary = std::env::var_os("DYNAMO_TEST_RELEASED").map(PathBuf::from);
+    if binary.is_none() {
+        println!("SKIPPED: DYNAMO_TEST_RELEASED does not name the binary of the last release");
+    }
+    binary
+}
+
+/// A node that prefers reading and fetching to computing.
+fn node(binary: &Path, engine: &str) -> NodeOptions {
+    let config = format!(
+        "[engine]\nkind = \"{engine}\"\n[engine.mock]\nspeedup = 0.2\n[nvme]\nmib = 64\n\
+         [placement]\nassume_prefill_tokens_s = 100.0\nassume_bandwidth_mb_s = 1000.0\n"
+    );
+    NodeOptions { binary: Some(binary.to_owned()), ..with_config(&config) }
+}
+
+#[tokio::test]
+async fn upgrade_and_rollback_keep_identity_responses_and_blocks() {
+    let Some(old) = released() else { return };
+    for engine in ENGINES {
+        let folder = tempfile::tempdir().unwrap();
+        let installed = folder.path().join("dynamo-node");
+        symlink(old.canonicalize().unwrap(), &installed).unwrap();
+        let mut cluster = Cluster::start(&tiny(), vec![node(&installed, engine)]).await;
+        let id = cluster.id(0);
+        for (salt, next) in [("upgrade", &binary()), ("rollback", &old)] {
+            let call = cluster.bound(0, &text(1, 1500), salt);
+            let cold = cluster.answer(&call).await;
+            let body = json!({"input": salt, "max_output_tokens": 8});
+            let (_, stored) = cluster.post(0, "/v1/responses", &body).await;
+
+            let node = cluster.fleet.node_mut(0);
+            node.terminate().unwrap();
+            assert!(node.wait_exit(PATIENCE).await.unwrap().success());
+            std::fs::remove_file(&installed).unwrap();
+            symlink(next.canonicalize().unwrap(), &installed).unwrap();
+            node.restart().await.unwrap();
+
+            assert_eq!(cluster.id(0), id);
+            let path = format!("/v1/responses/{}", stored["id"].as_str().unwrap());
+            assert_eq!(cluster.get(0, &path).await, stored, "{engine}, {salt}");
+            let warm = cluster.answer(&call).await;
+            assert_eq!(warm.cached.nvme, (cold.prompt_tokens - 1) / 16 * 16, "{engine}, {salt}");
+            assert_eq!(warm.token_ids, cold.token_ids, "{engine}, {salt}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn old_and_new_nodes_join_each_other_and_share_requests_and_blocks() {
+    let Some(old) = released() else { return };
+    for engine in ENGINES {
+        for order in [[&old, &binary()], [&binary(), &old]] {
+            let cluster = Cluster::start(&tiny(), order.map(|b| node(b, engine)).to_vec()).await;
+            let prompt = text(2, 1500);
+            let mut forwarded = cluster.bound(1, &prompt, "salt");
+            forwarded.target = Some(cluster.id(0));
+            let cold = cluster.answer(&forwarded).await;
+            cluster.would_fetch((1, 1, 0), (&prompt, "salt"), 0.9).await;
+            let fetched = cluster.answer(&cluster.bound(1, &prompt, "salt")).await;
+            assert!(fetched.cached.peer > cold.prompt_tokens / 2, "{order:?}: {fetched:?}");
+            assert_eq!(fetched.token_ids, cold.token_ids, "{engine}, {order:?}");
+        }
+    }
+}
