@@ -176,7 +176,7 @@ impl Run {
                     finish.prompt = first.unwrap_or(finish.prompt);
                     StreamItem::Finished(finish)
                 }
-                Some(StreamItem::Failed(refusal)) => StreamItem::Failed(refusal),
+                Some(item @ (StreamItem::Failed(_) | StreamItem::Logprobs(_))) => item,
             };
             let last = matches!(pass, StreamItem::Finished(_) | StreamItem::Failed(_));
             match pass_on(&sink, pass, READ_WITHIN).await {

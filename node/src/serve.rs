@@ -76,6 +76,7 @@ async fn find_place(node: &Arc<Node>, mut prompt: Prompt, want: Want) -> Result<
                     serving_node: target.to_string(),
                     outcome: placed.outcome.clone(),
                     placed,
+                    without_controls: false,
                 });
             }
             Err(setback) => setback,
@@ -260,7 +261,7 @@ fn relay(
 /// Counts what a last item says; false for items that are not the last.
 fn note(node: &Node, item: &StreamItem) -> bool {
     match item {
-        StreamItem::Started(_) | StreamItem::Tokens(_) => return false,
+        StreamItem::Started(_) | StreamItem::Tokens(_) | StreamItem::Logprobs(_) => return false,
         StreamItem::Failed(_) => Tally::count(&node.tally.broken),
         StreamItem::Finished(finish) => {
             node.tally.add_prompt(&finish.prompt);

@@ -10,6 +10,7 @@
 pub mod block;
 pub mod card;
 pub mod constraint;
+pub mod controls;
 pub mod disk;
 pub mod event;
 pub mod hash;

@@ -2,6 +2,7 @@
 
 use crate::block::Claim;
 use crate::constraint::Constraint;
+use crate::controls::{Controls, Logprobs};
 use crate::hash::{ClientSalt, PrefixHash, Token};
 use crate::id::{NodeId, RequestId, SessionId, TenantId};
 use crate::time::Span;
@@ -35,6 +36,9 @@ pub struct Prompt {
     pub constraint: Option<Constraint>,
     /// What the agent tells about itself. Hints never change tokens.
     pub hints: Hints,
+    /// Penalties, logit bias, log probabilities and LoRA.
+    #[serde(skip)]
+    pub controls: Controls,
 }
 
 /// How tokens are chosen. Counter-based: the token at a position depends on the logits, these
@@ -111,6 +115,8 @@ pub enum StreamItem {
     Finished(Finish),
     /// The end, in failure, after the stream began.
     Failed(Refusal),
+    /// Comes right before each `Tokens` if the prompt asks for it, with one entry for each token.
+    Logprobs(Vec<Logprobs>),
 }
 
 /// Where a request runs and what it found cached.

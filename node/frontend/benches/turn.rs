@@ -80,8 +80,13 @@ impl Cluster for Sink {
             output_tokens: 1,
         };
         sender.try_send(StreamItem::Finished(finish)).unwrap();
-        let served =
-            Served { items, serving_node: String::new(), outcome: String::new(), placed: placed() };
+        let served = Served {
+            items,
+            serving_node: String::new(),
+            outcome: String::new(),
+            placed: placed(),
+            without_controls: false,
+        };
         async { Ok(served) }.boxed()
     }
 
@@ -226,6 +231,7 @@ fn main() {
         let request = RenderRequest {
             messages: parsed["messages"].as_array().unwrap(),
             tools: parsed["tools"].as_array().unwrap(),
+            variables: &[],
             add_generation_prompt: true,
         };
         times[2].time(|| model.template().render(&request).unwrap());

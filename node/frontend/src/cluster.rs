@@ -21,6 +21,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// Whether a request could be served now; otherwise why not, in words for people.
     fn readiness(&self) -> Result<(), String>;
 
+    /// Says so if the cluster has other members and this node reaches none of them.
+    fn isolation(&self) -> Option<String> {
+        None
+    }
+
     /// The key of prefix names for a model of [`Self::models`], tenant and client salt; `None` when
     /// the model has just gone.
     fn routing_key(
@@ -123,4 +128,6 @@ pub struct Served {
     pub outcome: String,
     /// The placement.
     pub placed: Placed,
+    /// The prompt's controls are not applied, because only a node of an older release could serve it.
+    pub without_controls: bool,
 }

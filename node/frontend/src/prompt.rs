@@ -22,6 +22,7 @@ use cache::{PrefixCache, Tokenised};
 use client::Client;
 use hints::Told;
 use model::{Message, RenderRequest};
+use protocol::controls::Controls;
 use protocol::hash::{ClientSalt, RoutingKey, Token};
 use protocol::id::{RequestId, TenantId};
 use protocol::prompt::{Limits, Prompt, Refusal, Sampling};
@@ -167,6 +168,7 @@ pub(crate) fn prepare(
         prefix: tokenised.names.clone(),
         salt: ask.nvext.cache_salt.as_deref().map(ClientSalt::of),
         sampling: sampling(&ask.sampling, who.seed),
+        controls: Controls::default(),
         limits: Limits { max_tokens: limit, stop_tokens: served.model.stop_tokens().to_vec() },
         constraint,
         hints,
@@ -195,7 +197,8 @@ fn render_messages(
     messages: &[Message],
     add_generation_prompt: bool,
 ) -> Result<String, ApiError> {
-    let request = RenderRequest { messages, tools: shown_tools(ask), add_generation_prompt };
+    let request =
+        RenderRequest { messages, tools: shown_tools(ask), variables: &[], add_generation_prompt };
     served.model.template().render(&request).map_err(|error| ApiError::prompt(error.to_string()))
 }
 

@@ -184,15 +184,20 @@ async fn no_method(
     finish(&id, error.response(dialect_of(&uri, &headers), &id.to_string()))
 }
 
+/// A node that is alone but can serve stays ready: it may be the last one alive.
 async fn health(State(app): State<Arc<App>>) -> Response {
-    match app.cluster.readiness() {
-        Ok(()) => json_response(&json!({ "status": "ready" })),
+    let (status, mut body) = match app.cluster.readiness() {
+        Ok(()) => (StatusCode::OK, json!({ "status": "ready" })),
         Err(why) => {
-            let mut response = json_response(&json!({ "status": "not ready", "reason": why }));
-            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-            response
+            (StatusCode::SERVICE_UNAVAILABLE, json!({ "status": "not ready", "reason": why }))
         }
+    };
+    if let (Some(why), Some(body)) = (app.cluster.isolation(), body.as_object_mut()) {
+        body.insert("alone".into(), why.into());
     }
+    let mut response = json_response(&body);
+    *response.status_mut() = status;
+    response
 }
 
 async fn chat(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {

@@ -146,6 +146,7 @@ impl Translator {
                 self.usage.output = finish.output_tokens.max(self.usage.output);
                 self.finish(finish.reason, out)
             }
+            StreamItem::Logprobs(_) => Step::More,
             StreamItem::Failed(refusal) => Step::Failed(refusal),
         }
     }

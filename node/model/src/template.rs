@@ -38,6 +38,9 @@ pub struct RenderRequest<'a, M = serde_json::Value> {
     /// Tool definitions as `{"type": "function", "function": {…}}`; the same in every turn of a
     /// conversation.
     pub tools: &'a [M],
+    /// More variables for the template, such as `enable_thinking`. They cannot replace the other
+    /// fields or the special tokens.
+    pub variables: &'a [(String, serde_json::Value)],
     /// Whether the text ends with the beginning of an assistant turn.
     pub add_generation_prompt: bool,
 }
@@ -142,7 +145,13 @@ impl ChatTemplate {
         };
         let messages: Vec<Value> = messages.into_iter().map(&mut value).collect();
         let tools: &[M] = if self.skills.tools { request.tools } else { &[] };
-        self.render_values(messages.into(), tools, request.add_generation_prompt, length)
+        self.render_values(
+            messages.into(),
+            tools,
+            request.variables,
+            request.add_generation_prompt,
+            length,
+        )
     }
 
     /// The template applied to exactly these messages and tools.
@@ -153,13 +162,14 @@ impl ChatTemplate {
         add_generation_prompt: bool,
     ) -> Result<String, TemplateError> {
         let messages = messages.iter().map(json::to_value).collect();
-        self.render_values(messages, tools, add_generation_prompt, 0)
+        self.render_values(messages, tools, &[], add_generation_prompt, 0)
     }
 
     fn render_values(
         &self,
         messages: Value,
         tools: &[impl AsMessage],
+        variables: &[(String, serde_json::Value)],
         add_generation_prompt: bool,
         length: usize,
     ) -> Result<String, TemplateError> {
@@ -179,7 +189,9 @@ impl ChatTemplate {
             (Cow::Owned(name.clone()), Value::from(text.as_str()))
         };
         context.extend(self.specials.iter().map(special));
-        let context = Value::from_pairs(context);
+        let variables = variables.iter().map(|(name, json)| (name.into(), json::to_value(json)));
+        // Of two equal names the later one counts.
+        let context = Value::from_pairs(variables.chain(context));
         // Long histories would have the text grow, and be copied, many times.
         let mut text = Vec::with_capacity(length);
         let rendered = template.render_captured_to(context, &mut text).map(|_| ());

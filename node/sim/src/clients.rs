@@ -13,6 +13,7 @@ use crate::scenario::{Scenario, Workload};
 use crate::trace::TraceRequest;
 use crate::world::World;
 use protocol::block::{BlockClass, Claim};
+use protocol::controls::Controls;
 use protocol::hash::{PrefixHash, Token};
 use protocol::id::{RequestId, SessionId, TenantId};
 use protocol::prompt::{Hints, Limits, Prompt, RangeClaim, Refusal, Sampling, StreamItem};
@@ -128,6 +129,7 @@ impl World {
             prefix: Arc::new(prefix),
             salt: None,
             sampling: Sampling { temperature: 1.0, seed: dice.below(3), ..Sampling::GREEDY },
+            controls: Controls::default(),
             limits: Limits { max_tokens: question.max_tokens, stop_tokens: Vec::new() },
             constraint: None,
             hints: Hints {
@@ -195,7 +197,7 @@ impl World {
                 self.watch.first_token(ttft, started);
             }
             StreamItem::Failed(_) => return self.client_failed(id, RETRY_AFTER, false),
-            StreamItem::Tokens(_) | StreamItem::Finished(_) => {}
+            StreamItem::Tokens(_) | StreamItem::Logprobs(_) | StreamItem::Finished(_) => {}
         }
         self.reader_gets(id, item);
     }

@@ -294,7 +294,7 @@ impl World {
                 }
                 vec![StreamItem::Started(started)]
             }
-            item @ StreamItem::Failed(_) => vec![item],
+            item @ (StreamItem::Failed(_) | StreamItem::Logprobs(_)) => vec![item],
         }
     }
 

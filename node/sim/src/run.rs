@@ -376,7 +376,7 @@ impl World {
                 finish.prompt = run.first.unwrap_or(finish.prompt);
                 StreamItem::Finished(finish)
             }
-            StreamItem::Failed(refusal) => StreamItem::Failed(refusal),
+            item @ (StreamItem::Failed(_) | StreamItem::Logprobs(_)) => item,
         };
         self.emit(h, id, pass);
     }

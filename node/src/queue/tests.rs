@@ -1,4 +1,5 @@
 use super::*;
+use protocol::controls::Controls;
 use protocol::id::{EngineId, Incarnation, NodeId, Target, TenantId};
 use protocol::plan::{Estimate, Plan};
 use protocol::prompt::{Hints, Limits, Sampling};
@@ -14,6 +15,7 @@ fn prompt(id: u128, priority: i32) -> Prompt {
         prefix: Vec::new().into(),
         salt: None,
         sampling: Sampling::GREEDY,
+        controls: Controls::default(),
         limits: Limits { max_tokens: 1, stop_tokens: vec![] },
         constraint: None,
         hints: Hints { priority, ..Hints::default() },

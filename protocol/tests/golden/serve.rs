@@ -4,6 +4,7 @@ use crate::cases::{Case, numbered, value};
 use crate::values::{ann, bob, claim, load, prefix, target};
 use protocol::block::BlockClass;
 use protocol::constraint::{CallShape, Callable, Calls, Constraint, Form, Lead, Schema, TextForm};
+use protocol::controls::Controls;
 use protocol::hash::{ClientSalt, GRANULE, Token};
 use protocol::id::{RequestId, SessionId, TenantId};
 use protocol::plan::{Estimate, Placed, Plan, Source};
@@ -53,6 +54,7 @@ fn full_prompt() -> Prompt {
         prefix: vec![prefix(1), prefix(2)].into(),
         salt: Some(ClientSalt::of("mine")),
         sampling: Sampling { temperature: 0.7, top_p: 0.9, top_k: 40, min_p: 0.05, seed: 42 },
+        controls: Controls::default(),
         limits: Limits { max_tokens: 256, stop_tokens: tokens(2, 1) },
         constraint: Some(constraint()),
         hints: Hints {

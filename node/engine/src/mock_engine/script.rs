@@ -164,7 +164,12 @@ impl Scripts {
 fn turn_begins(model: &Model) -> String {
     let messages = [serde_json::json!({"role": "user", "content": "x"})];
     let render = |add_generation_prompt: bool| {
-        let request = RenderRequest { messages: &messages, tools: &[], add_generation_prompt };
+        let request = RenderRequest {
+            messages: &messages,
+            tools: &[],
+            variables: &[],
+            add_generation_prompt,
+        };
         model.template().render(&request).unwrap_or_default()
     };
     let (with, without) = (render(true), render(false));

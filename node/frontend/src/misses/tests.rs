@@ -1,5 +1,6 @@
 use super::*;
 use crate::testing::{key, tiny, tokens};
+use protocol::controls::Controls;
 use protocol::prompt::{Hints, Limits, Sampling};
 
 fn prompt(id: u128, session: Option<&str>, text: &str) -> Prompt {
@@ -13,6 +14,7 @@ fn prompt(id: u128, session: Option<&str>, text: &str) -> Prompt {
         tokens: tokens.into(),
         salt: None,
         sampling: Sampling::GREEDY,
+        controls: Controls::default(),
         limits: Limits { max_tokens: 1, stop_tokens: Vec::new() },
         constraint: None,
         hints: Hints::default(),

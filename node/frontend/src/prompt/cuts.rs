@@ -55,7 +55,12 @@ impl Marks {
 pub(crate) fn turn_marker(model: &Processor) -> Option<String> {
     let messages = [json!({"role": "user", "content": "x"})];
     let render = |add_generation_prompt| {
-        let request = RenderRequest { messages: &messages, tools: &[], add_generation_prompt };
+        let request = RenderRequest {
+            messages: &messages,
+            tools: &[],
+            variables: &[],
+            add_generation_prompt,
+        };
         model.template().render(&request).ok()
     };
     let (with, without) = (render(true)?, render(false)?);

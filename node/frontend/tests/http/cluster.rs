@@ -293,7 +293,13 @@ fn served(items: mpsc::Receiver<StreamItem>) -> Served {
     let plan =
         Plan { prefill: target, decode: target, sources: vec![], estimate: Estimate::default() };
     let placed = Placed { plan, outcome: "kv".into() };
-    Served { items, serving_node: "server".into(), outcome: "kv: lowest of 3".into(), placed }
+    Served {
+        items,
+        serving_node: "server".into(),
+        outcome: "kv: lowest of 3".into(),
+        placed,
+        without_controls: false,
+    }
 }
 
 /// A response, read to its end.

@@ -133,7 +133,12 @@ pub(crate) fn appending() -> [(&'static str, Arc<Model>); 4] {
 pub(crate) fn history(model: &Model, prompt: &[Token]) -> Vec<Token> {
     let messages = [json!({"role": "user", "content": "x"})];
     let render = |add_generation_prompt| {
-        let request = RenderRequest { messages: &messages, tools: &[], add_generation_prompt };
+        let request = RenderRequest {
+            messages: &messages,
+            tools: &[],
+            variables: &[],
+            add_generation_prompt,
+        };
         model.template().render(&request).unwrap()
     };
     let with = render(true);

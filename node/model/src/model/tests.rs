@@ -71,6 +71,7 @@ pub(super) fn check_ids(model: &Model, template: &str) {
         let request = RenderRequest {
             messages: case["messages"].as_array().unwrap(),
             tools: case["tools"].as_array().unwrap(),
+            variables: &[],
             add_generation_prompt: case["add_generation_prompt"].as_bool().unwrap(),
         };
         let rendered = model.template().render(&request).unwrap();
@@ -124,7 +125,8 @@ fn longer_histories_begin_with_the_same_tokens() {
     let mut before = Vec::new();
     for n in 1..=messages.len() {
         let messages = &messages[..n];
-        let request = RenderRequest { messages, tools: &[], add_generation_prompt: false };
+        let request =
+            RenderRequest { messages, tools: &[], variables: &[], add_generation_prompt: false };
         let text = model.template().render(&request).unwrap();
         let tokens = model.tokenizer().encode(&text, false);
         assert!(tokens.starts_with(&before) && tokens.len() > before.len());
@@ -221,7 +223,12 @@ fn templates_and_ends_from_the_old_files() {
     assert!(model.stop_tokens().contains(&Token(7)));
     assert_eq!(model.config().eos, [0, 2, 7]);
     let messages = [json!({"role": "user", "content": "x"})];
-    let request = RenderRequest { messages: &messages, tools: &[], add_generation_prompt: true };
+    let request = RenderRequest {
+        messages: &messages,
+        tools: &[],
+        variables: &[],
+        add_generation_prompt: true,
+    };
     assert_eq!(model.template().render(&request).unwrap(), "<|im_start|><|im_end|>");
     std::fs::write(folder.path().join("chat_template.jinja"), "{% for %}").unwrap();
     let message = error(folder.path()).to_string();
@@ -276,7 +283,12 @@ fn the_date_reaches_the_template() {
     let today = Some(crate::Date { year: 2026, month: 2, day: 3 });
     let model = Model::open_with(folder.path(), &OpenOptions { today }).unwrap();
     let messages = [json!({"role": "user", "content": "x"})];
-    let request = RenderRequest { messages: &messages, tools: &[], add_generation_prompt: true };
+    let request = RenderRequest {
+        messages: &messages,
+        tools: &[],
+        variables: &[],
+        add_generation_prompt: true,
+    };
     assert_eq!(model.template().render(&request).unwrap(), "2026-02-03");
     let own = "{% if strftime_now is defined %}{{ strftime_now('%F') }}{% else %}a day{% endif %}";
     std::fs::write(&template, own).unwrap();

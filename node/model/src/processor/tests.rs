@@ -26,6 +26,7 @@ pub(crate) fn agrees(model: &Model) {
     let request = RenderRequest {
         messages: &messages,
         tools: std::slice::from_ref(&tool),
+        variables: &[],
         add_generation_prompt: true,
     };
     let text = model.template().render(&request).unwrap();
@@ -57,7 +58,12 @@ fn a_template_that_demands_the_day_gets_it() {
     let today = Some(Date { year: 2026, month: 11, day: 30 });
     let read = Processor::from_card(&card, &tokenizer, &OpenOptions { today }).unwrap();
     let messages = [json!({"role": "user", "content": "x"})];
-    let request = RenderRequest { messages: &messages, tools: &[], add_generation_prompt: false };
+    let request = RenderRequest {
+        messages: &messages,
+        tools: &[],
+        variables: &[],
+        add_generation_prompt: false,
+    };
     assert_eq!(read.template().render(&request).unwrap(), "2026");
 }
 

@@ -22,7 +22,12 @@ pub(super) fn render(
     messages: &[Value],
     tools: &[Value],
 ) -> Result<String, TemplateError> {
-    template.render(&RenderRequest { messages, tools, add_generation_prompt: false })
+    template.render(&RenderRequest {
+        messages,
+        tools,
+        variables: &[],
+        add_generation_prompt: false,
+    })
 }
 
 pub(super) fn tiny() -> ChatTemplate {

@@ -97,6 +97,7 @@ impl Answers {
                 }
                 request.tokens.extend(tokens);
             }
+            StreamItem::Logprobs(_) => {}
             StreamItem::Failed(_) => request.end = End::Answered,
             StreamItem::Finished(finish) => {
                 request.end = End::Answered;

@@ -3,6 +3,7 @@
 use super::kept::Kept;
 use super::sent::{LEAST, Sent};
 use proptest::prelude::*;
+use protocol::controls::Controls;
 use protocol::hash::{GRANULE, PrefixHash, Token};
 use protocol::id::Target;
 use protocol::id::{EngineId, Incarnation, NodeId, RequestId, TenantId};
@@ -45,6 +46,7 @@ fn request(tokens: &[Token]) -> ServeRequest {
             prefix: names.into(),
             salt: None,
             sampling: Sampling::GREEDY,
+            controls: Controls::default(),
             limits: Limits { max_tokens: 1, stop_tokens: vec![] },
             constraint: None,
             hints: Hints::default(),

@@ -8,6 +8,7 @@ use protocol::block::{
     BlockKey, ContentDigest, Generation, SignedDigest, SlotId, SlotRef, StorageId,
 };
 use protocol::card::BlobDigest;
+use protocol::controls::Controls;
 use protocol::event::Contact;
 use protocol::hash::{HASH_VERSION, PrefixHash, Token};
 use protocol::id::{ClusterId, EngineId, Incarnation, NodeId, RequestId, Target, TenantId};
@@ -339,6 +340,7 @@ pub(crate) fn request(model: &str, tokens: u32) -> ServeRequest {
             prefix: Vec::new().into(),
             salt: None,
             sampling: Sampling::GREEDY,
+            controls: Controls::default(),
             limits: PromptLimits { max_tokens: 1, stop_tokens: vec![] },
             constraint: None,
             hints: Hints::default(),

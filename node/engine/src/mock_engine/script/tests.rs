@@ -9,7 +9,12 @@ fn prompt(model: &Model, messages: &[(&str, &str)]) -> Vec<Token> {
         .iter()
         .map(|(role, content)| serde_json::json!({"role": role, "content": content}))
         .collect();
-    let request = RenderRequest { messages: &messages, tools: &[], add_generation_prompt: true };
+    let request = RenderRequest {
+        messages: &messages,
+        tools: &[],
+        variables: &[],
+        add_generation_prompt: true,
+    };
     model.tokenizer().encode(&model.template().render(&request).unwrap(), false)
 }
 

@@ -56,7 +56,10 @@ fn its_template_keeps_the_prefix_property_and_says_tools_in_words() {
     let render = |count: usize, add_generation_prompt: bool| {
         let messages = &messages[..count];
         let tools = std::slice::from_ref(&tool);
-        model.template().render(&RenderRequest { messages, tools, add_generation_prompt }).unwrap()
+        model
+            .template()
+            .render(&RenderRequest { messages, tools, variables: &[], add_generation_prompt })
+            .unwrap()
     };
     let whole = render(messages.len(), false);
     for count in 1..messages.len() {

@@ -140,7 +140,12 @@ fn template_and_tokens() {
     let model = open(&llama()).unwrap();
     assert_eq!(model.stop_tokens(), [Token(256)]);
     let messages = [json!({"role": "user", "content": "x"})];
-    let request = RenderRequest { messages: &messages, tools: &[], add_generation_prompt: false };
+    let request = RenderRequest {
+        messages: &messages,
+        tools: &[],
+        variables: &[],
+        add_generation_prompt: false,
+    };
     let text = model.template().render(&request).unwrap();
     assert_eq!(text, "x<|im_end|>");
 }

@@ -60,6 +60,7 @@ fn renderings_are_equal() {
         let request = crate::RenderRequest {
             messages: &case.messages,
             tools: &case.tools,
+            variables: &[],
             add_generation_prompt: case.prompt,
         };
         let text = template.render(&request).unwrap();
