@@ -10,6 +10,9 @@
 //!   first, count). Numbers of different sessions are unrelated. Requests of sub-agents (without `h`)
 //!   are left out; sessions begin one after the other, a second apart.
 //!
+//! Times may also count from 1970, in seconds, milliseconds, microseconds or nanoseconds. The
+//! earliest is then the start.
+//!
 //! Text is not recorded: the tokens of a numbered piece are drawn from its number, so that equal
 //! numbers give equal tokens.
 
@@ -17,7 +20,7 @@ use crate::clients::Question;
 use crate::dice::Dice;
 use crate::host::VOCABULARY;
 use crate::mail::Event;
-use crate::scenario::Workload;
+use crate::scenario::{Scenario, Workload};
 use crate::world::World;
 use protocol::hash::Token;
 use protocol::time::{Span, Time};
@@ -34,6 +37,11 @@ const PIECE_MAX: u32 = 65_536;
 const LENGTH_MAX: u32 = 16 << 20;
 /// Between the starts of two sessions.
 const SESSION_EVERY_MS: f64 = 1000.0;
+/// Units of times since 1970, and how many of each make a second.
+const UNITS: [(&str, f64); 4] =
+    [("nanoseconds", 1e9), ("microseconds", 1e6), ("milliseconds", 1e3), ("seconds", 1.0)];
+/// A trace that begins after this many seconds (the year 2001) counts from 1970.
+const ABSOLUTE_FROM_S: f64 = 1e9;
 
 /// A request of a trace.
 #[derive(Clone, PartialEq, Debug)]
@@ -53,6 +61,25 @@ pub(crate) struct TraceRequest {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Trace {
     pub(crate) requests: Vec<TraceRequest>,
+    without_hashes: usize,
+    absolute_unit: Option<&'static str>,
+}
+
+/// How many requests of a trace a scenario does not play as recorded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TraceFit {
+    /// All requests in the file.
+    pub total: usize,
+    /// Due after the scenario's `seconds`.
+    pub late: usize,
+    /// Beyond `workload.trace_requests`.
+    pub over_limit: usize,
+    /// In a session, but without `h`.
+    pub without_hashes: usize,
+    /// Played with a prompt that was cut to the context.
+    pub shortened: usize,
+    /// The `seconds` at which none is late.
+    pub seconds_needed: u64,
 }
 
 /// Why a trace cannot be read.
@@ -94,7 +121,7 @@ struct SessionRequest {
 
 /// Refuses times and lengths that no recorder writes. Lines are counted from 0 here.
 fn sound(line: usize, at: f64, input: u32, output: u32) -> Result<(), TraceError> {
-    let what = if !(0.0..=1e12).contains(&at) {
+    let what = if !(0.0..=1e19).contains(&at) {
         format!("the timestamp {at} is out of range")
     } else if input > LENGTH_MAX || output > LENGTH_MAX {
         format!("a length is greater than {LENGTH_MAX} tokens")
@@ -112,7 +139,9 @@ impl Trace {
     pub fn parse(text: &str) -> Result<Self, TraceError> {
         let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
         let mut trace = Self::default();
-        for (at, line) in lines {
+        // The time of each request as written.
+        let mut times = Vec::new();
+        for (position, (at, line)) in lines.enumerate() {
             let wrong =
                 |error: serde_json::Error| TraceError { line: at + 1, what: error.to_string() };
             let value: serde_json::Value = serde_json::from_str(line).map_err(wrong)?;
@@ -125,10 +154,12 @@ impl Trace {
                 for request in &session.reqs {
                     sound(at, request.t, request.i, request.o)?;
                 }
-                trace.add_session(session, at);
+                times.extend(session.reqs.iter().filter(|r| r.h.is_some()).map(|r| r.t));
+                trace.add_session(session, position);
             } else {
                 let request: RequestLine = serde_json::from_value(value).map_err(wrong)?;
                 sound(at, request.timestamp, request.input_length, request.output_length)?;
+                times.push(request.timestamp);
                 trace.requests.push(TraceRequest {
                     at: Span::from_ms(request.timestamp),
                     session: request.session_id,
@@ -142,19 +173,59 @@ impl Trace {
         if trace.requests.is_empty() {
             return Err(TraceError { line: 1, what: "the trace contains no request".into() });
         }
+        trace.rebase(&times);
         trace.requests.sort_by_key(|request| request.at);
         Ok(trace)
     }
 
-    fn add_session(&mut self, session: SessionLine, line: usize) {
-        let number = line as u64 + 1;
+    /// Makes times since 1970 count from the earliest of them.
+    fn rebase(&mut self, times: &[f64]) {
+        let first = times.iter().copied().fold(f64::INFINITY, f64::min);
+        let unit = UNITS.into_iter().find(|(_, per_s)| first / per_s >= ABSOLUTE_FROM_S);
+        let Some((unit, per_s)) = unit else { return };
+        self.absolute_unit = Some(unit);
+        for (request, time) in self.requests.iter_mut().zip(times) {
+            request.at = Span::from_ms((time - first) * 1e3 / per_s);
+        }
+    }
+
+    /// The unit of the trace's times, if they count from 1970.
+    pub fn absolute_unit(&self) -> Option<&'static str> {
+        self.absolute_unit
+    }
+
+    /// What `scenario` leaves out or shortens. It must have passed [`Scenario::check`].
+    pub fn fit(&self, scenario: &Scenario) -> TraceFit {
+        let workload = &scenario.workload;
+        let (taken, over) =
+            self.requests.split_at(self.len().min(workload.trace_requests as usize));
+        let end = Time(0) + Span::secs(scenario.seconds.into());
+        let (played, late) = taken.split_at(taken.partition_point(|r| due(workload, r) <= end));
+        let too_long = |r: &&TraceRequest| r.input / workload.trace_shrink > limits(scenario, r).0;
+        TraceFit {
+            total: self.len() + self.without_hashes,
+            late: late.len(),
+            over_limit: over.len(),
+            without_hashes: self.without_hashes,
+            shortened: played.iter().filter(too_long).count(),
+            seconds_needed: taken
+                .last()
+                .map_or(0, |r| due(workload, r).0.div_ceil(Span::secs(1).0)),
+        }
+    }
+
+    fn add_session(&mut self, session: SessionLine, position: usize) {
+        let number = position as u64 + 1;
         for request in session.reqs {
-            let Some(runs) = request.h else { continue };
+            let Some(runs) = request.h else {
+                self.without_hashes += 1;
+                continue;
+            };
             let pieces = runs.iter().flat_map(|(first, count)| {
                 (*first..first.saturating_add((*count).min(1 << 20))).map(|id| (number, id))
             });
             self.requests.push(TraceRequest {
-                at: Span::from_ms(request.t * 1e3 + line as f64 * SESSION_EVERY_MS),
+                at: Span::from_ms(request.t * 1e3 + position as f64 * SESSION_EVERY_MS),
                 session: Some(session.session.clone()),
                 pieces: pieces.collect(),
                 piece: session.block_size.max(1),
@@ -196,6 +267,12 @@ fn tokens(request: &TraceRequest, shrink: u32) -> Vec<Token> {
     tokens
 }
 
+/// The most tokens of a request's prompt and of its answer.
+fn limits(scenario: &Scenario, request: &TraceRequest) -> (u32, u32) {
+    let answer = (request.output / scenario.workload.trace_shrink).max(1);
+    (scenario.cluster.context.saturating_sub(answer.saturating_add(1)).max(1), answer)
+}
+
 fn due(workload: &Workload, request: &TraceRequest) -> Time {
     Time(2_000_000_000) + Span::from_ms(request.at.as_ms() * workload.trace_time_scale)
 }
@@ -222,11 +299,9 @@ impl World {
         }
         let Some(request) = self.clients.trace.get(self.clients.trace_at).cloned() else { return };
         self.clients.trace_at += 1;
-        let shrink = self.scenario.workload.trace_shrink;
-        let max_tokens = (request.output / shrink).max(1);
-        let room = self.scenario.cluster.context.saturating_sub(max_tokens.saturating_add(1));
-        let mut tokens = tokens(&request, shrink);
-        tokens.truncate(room.max(1) as usize);
+        let (room, max_tokens) = limits(&self.scenario, &request);
+        let mut tokens = tokens(&request, self.scenario.workload.trace_shrink);
+        tokens.truncate(room as usize);
         let session = request.session.as_deref();
         let question = Question { session, tokens, known: Vec::new(), max_tokens, pinned: None };
         self.ask(None, None, question);

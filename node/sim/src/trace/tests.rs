@@ -43,3 +43,19 @@ fn a_wrong_line_is_named() {
         assert!(error.contains(word), "{text}: {error}");
     }
 }
+
+#[test]
+fn empty_lines_do_not_move_sessions() {
+    let parse = |gap| Trace::parse(&[SESSIONS; 2].join(gap)).unwrap();
+    assert_eq!(parse("\n"), parse("\n\n\n"));
+}
+
+/// F3
+#[test]
+fn every_request_that_is_not_played_as_recorded_is_counted() {
+    let mut scenario = Scenario::default();
+    scenario.workload.trace_requests = 2;
+    scenario.cluster.context = 512;
+    let fit = Trace::parse(&format!("{SESSIONS}\n{REQUESTS}")).unwrap().fit(&scenario);
+    assert_eq!((fit.total, fit.over_limit, fit.without_hashes, fit.shortened), (4, 1, 1, 1));
+}
