@@ -1,8 +1,10 @@
 //! `/admin/v1`: status, token, ticket, explain, leave; for loopback callers or with the admin key.
 
+use crate::files;
+use crate::http::access::is_local_program;
 use crate::node::Node;
-use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::extract::{ConnectInfo, DefaultBodyLimit, Request, State};
+use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -20,40 +22,25 @@ pub(crate) fn router(node: Arc<Node>) -> Router {
         .route("/admin/v1/token", post(token))
         .route("/admin/v1/route/explain", post(explain))
         .route("/admin/v1/leave", post(leave))
+        .route_layer(DefaultBodyLimit::disable())
+        .route_layer(axum::middleware::from_fn_with_state(node.clone(), read_body))
         .route_layer(axum::middleware::from_fn_with_state(node.clone(), guard))
         .with_state(node)
 }
 
-/// True for callers on this machine that name this machine: a page in a browser that reached us
-/// under another host name is not one (DNS rebinding).
-pub(crate) fn is_local(peer: &SocketAddr, headers: &HeaderMap) -> bool {
-    // A header that is not text names nothing that is local.
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let local = |host: &str| {
-        let host = host.rsplit_once(':').map_or(host, |(name, port)| {
-            if port.bytes().all(|b| b.is_ascii_digit()) { name } else { host }
-        });
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+/// Reads a body as a file is read, within the API's limit.
+async fn read_body(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
+    // Release 7366b15 took 2 MiB here, whatever the setting.
+    let mib = node.config.http.max_body_mib.max(2);
+    let (head, body) = request.into_parts();
+    let Ok(bytes) = axum::body::to_bytes(body, (mib as usize) << 20).await else {
+        let why = format!("the request body is over the limit of {mib} MiB (http.max_body_mib)");
+        return problem(StatusCode::PAYLOAD_TOO_LARGE, why);
     };
-    let origin = text("origin").map(|origin| origin.split_once("://").map_or("", |(_, host)| host));
-    peer.ip().is_loopback() && text("host").is_none_or(local) && origin.is_none_or(local)
-}
-
-/// Headers of callers that a proxy has passed on: they are elsewhere, though its connection comes
-/// from this machine.
-const PASSED_ON: [&str; 5] =
-    ["forwarded", "via", "x-real-ip", "true-client-ip", "cf-connecting-ip"];
-
-/// True for programs on this machine that came by themselves.
-fn is_program_here(peer: &SocketAddr, headers: &HeaderMap) -> bool {
-    // Programs send no Origin; a page does, also one that another program on this machine serves.
-    let from_page = headers.contains_key("origin");
-    let passed_on = headers
-        .keys()
-        .map(|name| name.as_str())
-        .any(|name| name.starts_with("x-forwarded-") || PASSED_ON.contains(&name));
-    !from_page && !passed_on && is_local(peer, headers)
+    match files::to_utf8(bytes.into()) {
+        Ok(bytes) => next.run(Request::from_parts(head, bytes.into())).await,
+        Err(error) => problem(StatusCode::BAD_REQUEST, format!("cannot read the body: {error}")),
+    }
 }
 
 /// Lets loopback callers pass, and those with the admin key.
@@ -67,8 +54,12 @@ pub(crate) async fn guard(
         .headers()
         .get("authorization")
         .and_then(|value| value.to_str().ok())
-        .and_then(|value| value.strip_prefix("Bearer "));
-    let local = is_program_here(&peer, request.headers());
+        .and_then(|value| value.split_once(' '))
+        .and_then(|(scheme, key)| {
+            scheme.eq_ignore_ascii_case("bearer").then(|| files::unquote(key))
+        })
+        .filter(|key| !key.is_empty());
+    let local = is_local_program(&peer, request.headers());
     if local || key.is_some_and(|key| node.admin_key_is(key)) {
         return next.run(request).await;
     }
@@ -117,6 +108,3 @@ async fn leave(State(node): State<Arc<Node>>) -> Json<Value> {
     node.begin_leave();
     Json(json!({ "leaving": true }))
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,6 +1,9 @@
 //! The command line. Flags override `DYNAMO_*` variables, which override the configuration file.
 
 use crate::fault::Fault;
+use crate::http::access::{HostPattern, OriginPattern};
+use crate::{address, files};
+use clap::builder::{PathBufValueParser, StringValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Args, Parser, Subcommand};
 use std::net::SocketAddr;
@@ -26,6 +29,14 @@ pub(crate) fn fault(error: &clap::Error) -> Option<Fault> {
         "`dynamo-node help` lists the commands, `dynamo-node COMMAND --help` their options",
     );
     Some(Fault::usage(message, help.lines().next().unwrap_or_default()))
+}
+
+fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|path| files::expand(&path))
+}
+
+fn model() -> impl TypedValueParser<Value = String> {
+    StringValueParser::new().map(|model| files::expand_model(&model))
 }
 
 /// Agentic LLM serving, peer to peer: one binary on every machine.
@@ -72,7 +83,7 @@ pub(crate) enum Command {
     /// Download a model, verify its weights and print its path. `start` also downloads what is missing.
     Pull {
         /// A name as for `start --model` [default: SmolLM2-135M-Instruct].
-        #[arg(env = "DYNAMO_MODEL")]
+        #[arg(env = "DYNAMO_MODEL", value_parser = model())]
         model: Option<String>,
     },
     /// Print a configuration file that documents every key and its default.
@@ -85,6 +96,7 @@ pub(crate) enum Command {
     /// Write the man pages into a folder.
     Man {
         /// The folder, for example ~/.local/share/man/man1.
+        #[arg(value_parser = path())]
         dir: PathBuf,
     },
 }
@@ -93,33 +105,41 @@ pub(crate) enum Command {
 #[derive(Args, Debug, Default, Clone)]
 pub(crate) struct NodeArgs {
     /// Configuration file (TOML); `dynamo-node config` prints every key.
-    #[arg(long, env = "DYNAMO_CONFIG", value_name = "FILE")]
+    #[arg(long, env = "DYNAMO_CONFIG", value_name = "FILE", value_parser = path())]
     pub(crate) config: Option<PathBuf>,
     /// Folder for identity, membership and blocks [default: ~/.local/share/dynamo-node].
-    #[arg(long, env = "DYNAMO_DATA_DIR", value_name = "DIR")]
+    #[arg(long, env = "DYNAMO_DATA_DIR", value_name = "DIR", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
-    /// HTTP listener [default: 127.0.0.1:8000].
-    #[arg(long, env = "DYNAMO_HTTP", value_name = "ADDR:PORT")]
+    /// HTTP listener; a port alone means 127.0.0.1 [default: 127.0.0.1:8000].
+    #[arg(long, env = "DYNAMO_HTTP", value_name = "HOST:PORT", value_parser = address::socket)]
     pub(crate) http: Option<SocketAddr>,
     /// Cluster listener: this port for UDP and TCP, and the next for TCP [default: 127.0.0.1:7600].
-    #[arg(long, env = "DYNAMO_LISTEN", value_name = "ADDR:PORT")]
+    #[arg(long, env = "DYNAMO_LISTEN", value_name = "HOST:PORT", value_parser = address::socket)]
     pub(crate) listen: Option<SocketAddr>,
     /// Address under which other nodes reach the cluster listener (repeatable).
-    #[arg(long, value_name = "ADDR:PORT")]
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", value_parser = address::socket)]
     pub(crate) advertise: Vec<SocketAddr>,
     /// Separate listener for /admin/v1.
-    #[arg(long, env = "DYNAMO_ADMIN", value_name = "ADDR:PORT")]
+    #[arg(long, env = "DYNAMO_ADMIN", value_name = "HOST:PORT", value_parser = address::socket)]
     pub(crate) admin: Option<SocketAddr>,
-    /// Serve HTTP on an address that others can reach, without API keys.
+    /// Serve HTTP on any address and under any host name, without API keys.
     #[arg(long)]
     pub(crate) insecure_http: bool,
+    /// Also answer requests for this host name, such as that of a reverse proxy (repeatable).
+    #[arg(long, env = "DYNAMO_ALLOW_HOST", value_delimiter = ',', value_name = "HOST")]
+    #[arg(value_parser = StringValueParser::new().try_map(HostPattern::try_from))]
+    pub(crate) allow_host: Vec<HostPattern>,
+    /// Let web pages of this origin call the API (CORS), such as `http://localhost:3000` (repeatable).
+    #[arg(long, env = "DYNAMO_ALLOW_ORIGIN", value_delimiter = ',', value_name = "ORIGIN")]
+    #[arg(value_parser = StringValueParser::new().try_map(OriginPattern::try_from))]
+    pub(crate) allow_origin: Vec<OriginPattern>,
     /// Engine: embedded, mock, or none for a node that only forwards requests [default: embedded].
     #[arg(long, env = "DYNAMO_ENGINE", value_name = "KIND")]
     pub(crate) engine: Option<String>,
     /// Model: a folder, a GGUF file, a name in the model cache or on the Hugging Face hub (org/name,
     /// org/name@revision, org/name:FILE.gguf), or builtin (for the mock engine)
     /// [default: SmolLM2-135M-Instruct].
-    #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH")]
+    #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH", value_parser = model())]
     pub(crate) model: Option<String>,
     /// Site of this node.
     #[arg(long, env = "DYNAMO_SITE", value_name = "NAME")]
@@ -140,10 +160,10 @@ pub(crate) struct NodeArgs {
 /// Options of `join`.
 #[derive(Args, Debug)]
 pub(crate) struct JoinArgs {
-    /// A member: host:port, multiaddr or ticket.
+    /// A member's cluster address (HOST:PORT or a multiaddr), or a ticket.
     pub(crate) peer: String,
     /// File with the join token; without it the variable DYNAMO_JOIN_TOKEN, or a prompt.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path())]
     pub(crate) token_file: Option<PathBuf>,
     /// Options of the node.
     #[command(flatten)]
@@ -153,11 +173,11 @@ pub(crate) struct JoinArgs {
 /// Options of verbs that talk to a running node.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct ClientArgs {
-    /// HTTP address of the node.
+    /// HTTP address of the node: a URL, HOST:PORT or PORT.
     #[arg(long, env = "DYNAMO_NODE", default_value = "http://127.0.0.1:8000", value_name = "URL")]
     pub(crate) node: String,
     /// File with the node's admin key, for callers that are not on its machine.
-    #[arg(long, env = "DYNAMO_ADMIN_KEY_FILE", value_name = "FILE")]
+    #[arg(long, env = "DYNAMO_ADMIN_KEY_FILE", value_name = "FILE", value_parser = path())]
     pub(crate) admin_key_file: Option<PathBuf>,
 }
 
@@ -179,7 +199,7 @@ pub(crate) struct TokenArgs {
     #[command(flatten)]
     pub(crate) client: ClientArgs,
     /// File to write; it must not exist.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path())]
     pub(crate) out: PathBuf,
     /// Hours until it expires.
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=24 * 365))]
@@ -198,6 +218,7 @@ pub(crate) enum RouteCommand {
     /// Show where a request would go and why. REQUEST.json is a chat or messages body.
     Explain {
         /// The request body.
+        #[arg(value_parser = path())]
         request: PathBuf,
         /// Which node to ask.
         #[command(flatten)]
@@ -217,7 +238,7 @@ pub(crate) struct WhyMissArgs {
     #[arg(long, env = "DYNAMO_NODE", default_value = "http://127.0.0.1:8000", value_name = "URL")]
     pub(crate) node: String,
     /// File with an API key of the tenant, where the node has keys.
-    #[arg(long, env = "DYNAMO_API_KEY_FILE", value_name = "FILE")]
+    #[arg(long, env = "DYNAMO_API_KEY_FILE", value_name = "FILE", value_parser = path())]
     pub(crate) api_key_file: Option<PathBuf>,
     /// Print JSON.
     #[arg(long)]
@@ -271,7 +292,7 @@ pub(crate) struct BenchFrontend {
 #[derive(Args, Debug)]
 pub(crate) struct BenchStore {
     /// A folder on the file system to measure; the test files are removed afterwards.
-    #[arg(long, default_value = ".", value_name = "DIR")]
+    #[arg(long, default_value = ".", value_name = "DIR", value_parser = path())]
     pub(crate) dir: PathBuf,
     /// Sizes of the values in KiB, one run each.
     #[arg(long, value_delimiter = ',', default_value = "64,1024,4096", value_name = "KIB")]
@@ -306,7 +327,7 @@ pub(crate) struct BenchAgents {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=16))]
     pub(crate) nodes: u32,
     /// Model of every node.
-    #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH")]
+    #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH", value_parser = model())]
     pub(crate) model: Option<String>,
     /// Turns of each lead agent.
     #[arg(long, default_value_t = 4)]
@@ -335,10 +356,10 @@ pub(crate) struct SimArgs {
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seeds: u64,
     /// Scenario (TOML); without it one is drawn from the seed.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path())]
     pub(crate) scenario: Option<PathBuf>,
     /// Recorded load (JSON lines), instead of generated agents.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path())]
     pub(crate) trace: Option<PathBuf>,
     /// Placement policy, instead of the scenario's.
     #[arg(long, value_name = "P")]

@@ -1,74 +1,135 @@
 //! The verbs that ask a running node over HTTP.
 
+use crate::address;
 use crate::cli::{ClientArgs, StatusArgs, TokenArgs, WhyMissArgs};
 use crate::fault::Fault;
-use crate::files::{read_text, write_secret};
+use crate::files::{self, write_secret};
 use crate::print::print;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
+/// Largest request body that is read from a file. The node has its own limit.
+const REQUEST_MAX: u64 = 256 << 20;
+const CHECK_NODE: &str =
+    "check that --node names the node's HTTP listener, or its admin listener if it has one";
+
+fn read_key(file: &Path) -> Result<zeroize::Zeroizing<String>, Fault> {
+    let help = "name a file that holds the key and nothing else";
+    match files::read_secret(file) {
+        Ok(key) if !key.contains(char::is_control) => Ok(key),
+        Ok(_) => Err(Fault::new(format!("{} has more than one line", file.display()), help)),
+        Err(error) => Err(Fault::new(format!("cannot read {}: {error}", file.display()), help)),
+    }
+}
+
 async fn call(args: &ClientArgs, path: &str, body: Option<Value>) -> Result<Value, Fault> {
-    let url = format!("{}{path}", args.node.trim_end_matches('/'));
+    let url = address::http_url(&args.node, path)
+        .map_err(|why| Fault::new(format!("--node is not an address: {why}"), CHECK_NODE))?;
+    let node = url.origin().ascii_serialization();
     let client = load::client::plain_http()
         .timeout(Duration::from_secs(10))
         .build()
-        .map_err(|error| Fault::new(error, "check the URL given with --node"))?;
+        .map_err(|error| Fault::new(error, CHECK_NODE))?;
     let mut request = match &body {
-        Some(body) => client.post(&url).json(body),
-        None => client.get(&url),
+        Some(body) => client.post(url).json(body),
+        None => client.get(url),
     };
     if let Some(file) = &args.admin_key_file {
-        let key = read_text(file).map_err(|error| {
-            Fault::new(format!("cannot read {}: {error}", file.display()), "check --admin-key-file")
-        })?;
-        request = request.bearer_auth(key.trim());
+        request = request.bearer_auth(read_key(file)?.as_str());
     }
-    let answer = request.send().await.map_err(|_| {
+    let silent = |error: reqwest::Error| {
+        let mut cause: &dyn std::error::Error = &error;
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
         Fault::new(
-            format!("no node answers at {}", args.node),
-            "start one with `dynamo-node start`, or select another with --node http://ADDR:PORT",
+            format!("no node answers at {node}: {cause}"),
+            format!("start one with `dynamo-node start`, or {CHECK_NODE}"),
         )
-    })?;
+    };
+    let answer = request.send().await.map_err(silent)?;
     let status = answer.status();
-    let value: Value = answer.json().await.map_err(|_| {
-        Fault::new(
-            format!("{url} answered {status}, but the response is not from a dynamo-node"),
-            "check that --node points to the HTTP listener of a node",
-        )
-    })?;
-    if status.is_success() {
+    let text = answer.text().await.map_err(silent)?;
+    let value: Value = serde_json::from_str(&text).unwrap_or_default();
+    if status.is_success() && value.is_object() {
         return Ok(value);
     }
-    let message = value["error"]["message"].as_str().unwrap_or("refused").to_owned();
-    Err(Fault::new(message, "run `dynamo-node status` to check the state of the cluster"))
+    let message = value["error"]["message"].as_str();
+    let admin = path.starts_with("/admin");
+    let help = match status.as_u16() {
+        400 => "correct the request",
+        413 => "shorten the request, or raise the limit of the node or of the proxy before it",
+        401 if !admin => "give a valid API key with --api-key-file",
+        403 if admin => "use --admin-key-file, or --node 127.0.0.1:PORT on the node's machine",
+        404 if admin => CHECK_NODE,
+        _ if message.is_none() => CHECK_NODE,
+        _ => "run `dynamo-node status` to check the state of the cluster",
+    };
+    // Proxies, other servers and older nodes answer in plain text or HTML.
+    let start: String = text.chars().filter(|c| !c.is_control()).take(200).collect();
+    Err(Fault::new(message.unwrap_or(&format!("{node} answered {status}: {start}")), help))
 }
 
-/// One node's line of the table.
-fn row(node: &Value, is_self: bool) -> String {
-    let text = |key: &str| node[key].as_str().unwrap_or("?").to_owned();
-    // Values of JSON themselves heed no width.
-    let number = |value: &Value| value.to_string();
-    let engines: Vec<String> = node["engines"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|engine| {
-            let (model, load) = (engine["model"].as_str().unwrap_or("?"), &engine["load"]);
+/// A value as text; `-` for one that is unknown or that an older node does not report.
+fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// The lines of `status` about the cluster: its nodes, wire versions and warnings.
+fn overview(status: &Value) -> Vec<String> {
+    let row = |node: &Value| {
+        let engine = |engine: &Value| {
+            let (model, load) = (cell(&engine["model"]), &engine["load"]);
             format!("{model} ({} running, {} waiting)", load["running"], load["waiting"])
-        })
-        .collect();
-    format!(
-        "{:<10} {:<9} {:<28} {:>7} {:>8} {:>8} {:>8}  {}",
-        text("id").chars().take(8).collect::<String>() + if is_self { "*" } else { "" },
-        text("state"),
-        text("http"),
-        number(&node["incarnation"]),
-        number(&node["blocks"]["gpu"]),
-        number(&node["blocks"]["dram"]),
-        number(&node["blocks"]["nvme"]),
-        if engines.is_empty() { "none".to_owned() } else { engines.join(", ") },
-    )
+        };
+        let engines: Vec<_> = items(&node["engines"]).map(engine).collect();
+        let mark = if node["id"] == status["self"] { "*" } else { "" };
+        [
+            format!("{:.8}{mark}", cell(&node["id"])),
+            cell(&node["state"]),
+            cell(&node["http"]),
+            cell(&node["incarnation"]),
+            cell(&node["blocks"]["gpu"]),
+            cell(&node["blocks"]["dram"]),
+            cell(&node["blocks"]["nvme"]),
+            cell(&node["wire"]),
+            cell(&node["address"]),
+            if engines.is_empty() { "none".to_owned() } else { engines.join(", ") },
+        ]
+    };
+    let head =
+        ["node", "state", "http", "boot", "engine", "dram", "nvme", "wire", "address", "engines"];
+    let numbers = 3..=7;
+    let mut rows = vec![head.map(String::from)];
+    rows.extend(items(&status["nodes"]).map(row));
+    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+    let widths: Vec<_> = (0..head.len()).map(width).collect();
+    let pad = |(column, text): (usize, &String)| match numbers.contains(&column) {
+        true => format!("{text:>0$}  ", widths[column]),
+        false => format!("{text:<0$}  ", widths[column]),
+    };
+    let mut lines = vec![format!("cluster {}", cell(&status["cluster"]))];
+    for row in &rows {
+        lines.push(row.iter().enumerate().map(pad).collect::<String>().trim_end().to_owned());
+    }
+    lines
+        .push("(* is this node; boot counts starts; engine, dram and nvme count KV blocks)".into());
+    if status["wire"].is_object() {
+        let [version, min, level] =
+            ["version", "min", "level"].map(|key| cell(&status["wire"][key]));
+        lines.push(format!("wire: version {version} (oldest spoken: {min}), site level {level}"));
+    }
+    lines.extend(items(&status["warnings"]).map(|warning| format!("warning: {}", cell(warning))));
+    lines
 }
 
 /// `dynamo-node status`
@@ -78,15 +139,7 @@ pub(crate) async fn status(args: &StatusArgs) -> Result<(), Fault> {
         print(format_args!("{status:#}"));
         return Ok(());
     }
-    print(format_args!("cluster {}", status["cluster"].as_str().unwrap_or("?")));
-    print(format_args!(
-        "{:<10} {:<9} {:<28} {:>7} {:>8} {:>8} {:>8}  engines",
-        "node", "state", "http", "boot", "engine", "dram", "nvme"
-    ));
-    for node in status["nodes"].as_array().into_iter().flatten() {
-        print(row(node, node["id"] == status["self"]));
-    }
-    print("(* is this node; boot counts starts; engine, dram and nvme count KV blocks)");
+    print(overview(&status).join("\n"));
     print(format_args!(
         "index: {} entries, {} bytes",
         status["index"]["entries"], status["index"]["bytes"]
@@ -149,9 +202,9 @@ pub(crate) async fn explain(args: &ClientArgs, file: &Path, as_json: bool) -> Re
             "REQUEST.json must contain a Chat Completions or Messages request body",
         )
     };
-    let text = read_text(file)
+    let text = files::read(file, REQUEST_MAX)
         .map_err(|error| read(format!("cannot read {}: {error}", file.display())))?;
-    let body: Value = serde_json::from_str(&text)
+    let body: Value = serde_json::from_slice(&text)
         .map_err(|error| read(format!("{} is not JSON: {error}", file.display())))?;
     let answer = call(args, "/admin/v1/route/explain", Some(body)).await?;
     if as_json {
@@ -164,15 +217,16 @@ pub(crate) async fn explain(args: &ClientArgs, file: &Path, as_json: bool) -> Re
 
 /// `dynamo-node why-miss`
 pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), Fault> {
-    let plain = args.request.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if args.request.is_empty() || !plain {
+    let id = files::unquote(&args.request);
+    let plain = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if id.is_empty() || !plain {
         return Err(Fault::usage(
-            format!("{:?} is not a request id", args.request),
+            format!("{id:?} is not a request id"),
             "give the hexadecimal digits from the response's x-request-id header",
         ));
     }
     let client = ClientArgs { node: args.node, admin_key_file: args.api_key_file };
-    let path = format!("/v1/requests/{}/why-miss", args.request);
+    let path = format!("/v1/requests/{id}/why-miss");
     let answer = call(&client, &path, None).await?;
     if args.json {
         print(format_args!("{answer:#}"));
@@ -191,15 +245,30 @@ pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), Fault> {
 mod tests {
     use super::*;
 
+    /// O11
     #[test]
-    fn numbers_stand_under_their_names() {
-        let node = json!({
-            "id": "0123456789", "state": "alive", "http": "http://127.0.0.1:8000", "incarnation": 1,
-            "blocks": {"gpu": 20, "dram": 300, "nvme": 4000}, "engines": [],
-        });
+    fn status_shows_addresses_versions_and_warnings_where_a_node_reports_them() {
+        let mut status = json!({"cluster": "c", "self": "0123456789", "nodes": [{
+            "id": "0123456789", "state": "alive", "http": "http://a:1", "incarnation": 1,
+            "blocks": {"gpu": 20, "dram": 300, "nvme": 40000}, "engines": [],
+        }]});
+        let old = overview(&status);
         assert_eq!(
-            row(&node, true),
-            "01234567*  alive     http://127.0.0.1:8000              1       20      300     4000  none"
+            old[1..3],
+            [
+                "node       state  http        boot  engine  dram   nvme  wire  address  engines",
+                "01234567*  alive  http://a:1     1      20   300  40000     -  -        none",
+            ]
+        );
+        status["nodes"][0]["address"] = json!("10.0.0.1:7600");
+        status["nodes"][0]["wire"] = json!(6);
+        status["wire"] = json!({"version": 6, "min": 5, "level": 5});
+        status["warnings"] = json!(["this node is alone"]);
+        let new = overview(&status);
+        assert!(new[2].ends_with("40000     6  10.0.0.1:7600  none"), "{new:?}");
+        assert_eq!(
+            new[old.len()..],
+            ["wire: version 6 (oldest spoken: 5), site level 5", "warning: this node is alone"]
         );
     }
 }

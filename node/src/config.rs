@@ -2,13 +2,16 @@
 
 mod mock;
 mod nvme;
+mod sockets;
 
 pub(crate) use mock::MockSettings;
 pub(crate) use nvme::{NvmeSettings, NvmeSize};
 
+use crate::address::{CLUSTER_PORT, HTTP_PORT};
 use crate::cli::NodeArgs;
 use crate::fault::Fault;
-use crate::files::read_text;
+use crate::files::{expand, expand_model, lookalike_hint, read_text};
+use crate::http::access::{HostPattern, OriginPattern};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -44,8 +47,10 @@ pub(crate) struct NodeConfig {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct HttpConfig {
     /// Listener.
+    #[serde(deserialize_with = "sockets::one")]
     pub(crate) listen: SocketAddr,
     /// Separate listener for /admin/v1.
+    #[serde(deserialize_with = "sockets::optional")]
     pub(crate) admin_listen: Option<SocketAddr>,
     /// File of tenants and their API keys.
     pub(crate) keys: Option<PathBuf>,
@@ -53,8 +58,12 @@ pub(crate) struct HttpConfig {
     pub(crate) tls_cert: Option<PathBuf>,
     /// PEM file of its private key.
     pub(crate) tls_key: Option<PathBuf>,
-    /// Allow a non-loopback listener without API keys.
+    /// Allow any listener and any host name without API keys.
     pub(crate) insecure: bool,
+    /// Host names that are served in addition to those of loopback.
+    pub(crate) allowed_hosts: Vec<HostPattern>,
+    /// Origins of web pages that may call the API.
+    pub(crate) allowed_origins: Vec<OriginPattern>,
     /// Longest request body.
     pub(crate) max_body_mib: u32,
     /// Silence after which a connection without a whole request is closed.
@@ -76,8 +85,10 @@ impl HttpConfig {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct ClusterConfig {
     /// Listener, UDP and TCP.
+    #[serde(deserialize_with = "sockets::one")]
     pub(crate) listen: SocketAddr,
     /// Addresses others use; empty means the listener's own.
+    #[serde(deserialize_with = "sockets::list")]
     pub(crate) advertise: Vec<SocketAddr>,
 }
 
@@ -170,12 +181,14 @@ impl Default for NodeConfig {
 impl Default for HttpConfig {
     fn default() -> Self {
         Self {
-            listen: SocketAddr::from(([127, 0, 0, 1], 8000)),
+            listen: SocketAddr::from(([127, 0, 0, 1], HTTP_PORT)),
             admin_listen: None,
             keys: None,
             tls_cert: None,
             tls_key: None,
             insecure: false,
+            allowed_hosts: Vec::new(),
+            allowed_origins: Vec::new(),
             max_body_mib: 32,
             idle_s: 60,
             responses_h: 720,
@@ -185,7 +198,7 @@ impl Default for HttpConfig {
 
 impl Default for ClusterConfig {
     fn default() -> Self {
-        Self { listen: SocketAddr::from(([127, 0, 0, 1], 7600)), advertise: Vec::new() }
+        Self { listen: SocketAddr::from(([127, 0, 0, 1], CLUSTER_PORT)), advertise: Vec::new() }
     }
 }
 
@@ -246,9 +259,10 @@ fn default_data_dir() -> PathBuf {
 /// known one.
 pub(crate) fn parse(text: &str, file: &Path) -> Result<Config, Fault> {
     toml::from_str(text).map_err(|error| {
-        let message = error.message().to_owned();
+        let mut message = error.message().to_owned();
         let place = error.span().map_or(String::new(), |span| {
             let line = text.get(..span.start).unwrap_or("").matches('\n').count();
+            message += lookalike_hint(text, line + 1);
             let key = text.lines().nth(line).and_then(|line| line.split_once('='));
             let key = key.map_or(String::new(), |(key, _)| format!(" `{}`", key.trim()));
             format!(" line {}{key}", line + 1)
@@ -289,9 +303,43 @@ impl Config {
                 parse(&text, file)?
             }
         };
+        config.expand_paths();
         config.apply(args);
         config.check()?;
         Ok(config)
+    }
+
+    fn expand_paths(&mut self) {
+        let http = [&mut self.http.keys, &mut self.http.tls_cert, &mut self.http.tls_key];
+        let others = [&mut self.node.data_dir, &mut self.nvme.dir, &mut self.engine.mock.script];
+        for path in http.into_iter().flatten().chain(others) {
+            *path = expand(path);
+        }
+        self.engine.model = expand_model(&self.engine.model);
+    }
+
+    /// The folders that the node would create under a name that begins with `~` or `$`.
+    fn unexpanded(&self) -> impl Iterator<Item = (&str, &PathBuf)> {
+        let folders = [("node.data_dir", &self.node.data_dir), ("nvme.dir", &self.nvme.dir)];
+        folders.into_iter().filter(|(_, dir)| dir.to_string_lossy().starts_with(['~', '$']))
+    }
+
+    /// Logs the settings that are valid but probably not what was meant.
+    pub(crate) fn warn(&self) {
+        for (key, dir) in self.unexpanded() {
+            tracing::warn!(
+                "{key} is not expanded, because the folder {} exists and stays in use; stop the \
+                 node and move that folder to where it was meant to be, or set its full path",
+                std::path::absolute(dir).as_ref().unwrap_or(dir).display()
+            );
+        }
+        let local = self.cluster.advertise.iter().find(|address| address.ip().is_loopback());
+        if let Some(address) = local.filter(|_| !self.cluster.listen.ip().is_loopback()) {
+            tracing::warn!(
+                "other machines cannot reach the advertised address {address}; give --advertise \
+                 this machine's IP address on the network"
+            );
+        }
     }
 
     fn apply(&mut self, args: &NodeArgs) {
@@ -311,6 +359,9 @@ impl Config {
         if !args.advertise.is_empty() {
             self.cluster.advertise.clone_from(&args.advertise);
         }
+        // Added, not replaced: the flag that a refusal suggests must not lock other callers out.
+        self.http.allowed_hosts.extend_from_slice(&args.allow_host);
+        self.http.allowed_origins.extend_from_slice(&args.allow_origin);
         set(&mut self.engine.kind, args.engine.as_ref());
         set(&mut self.engine.model, args.model.as_ref());
         set(&mut self.placement.policy, args.policy.as_ref());
@@ -318,6 +369,12 @@ impl Config {
     }
 
     fn check(&self) -> Result<(), Fault> {
+        if let Some((key, dir)) = self.unexpanded().find(|(_, dir)| !dir.exists()) {
+            return Err(Fault::usage(
+                format!("cannot expand {} ({key})", dir.display()),
+                "write the full path; only ~/ and variables that are set are expanded",
+            ));
+        }
         self.check_addresses()?;
         self.check_choices()?;
         self.check_numbers()
@@ -368,7 +425,7 @@ impl Config {
         if self.cluster.listen.ip().is_unspecified() && self.cluster.advertise.is_empty() {
             return usage(
                 format!("{} does not say how others reach this node", self.cluster.listen),
-                "add --advertise ADDR:PORT with the address other nodes use",
+                "add --advertise HOST:PORT with the address other nodes use",
             );
         }
         Ok(())

@@ -1,38 +1,138 @@
-//! Small files: those that the user names, and secrets of the data folder.
+//! Files that the user names: their paths, their encodings and the secrets in them.
 
 use crate::fault::Fault;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use zeroize::Zeroizing;
 
-/// Longest text that is read whole: configurations, keys, tokens.
-const TEXT_MAX: u64 = 4 << 20;
+/// Largest configuration, scenario, key or token file.
+pub(crate) const TEXT_MAX: u64 = 4 << 20;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// The bytes of a file, at most `most` of them.
-///
-/// # Errors
-/// What the system says; or there are more bytes, as in a device that has no end.
+/// Does what a shell would have done: drops quotes and spaces around a path, and expands a leading
+/// `~` or `$VARIABLE`. A path that exists as written is kept, because release 7366b15 expanded
+/// nothing and may have put a node's identity there.
+pub(crate) fn expand(path: &Path) -> PathBuf {
+    let Some(text) = path.to_str().filter(|_| !path.exists()).map(unquote) else {
+        return path.to_owned();
+    };
+    let (first, rest) = text.split_once('/').unwrap_or((text, ""));
+    let start = match first.strip_prefix('$') {
+        Some(name) => std::env::var_os(name.trim_matches(['{', '}'])).map(PathBuf::from),
+        None if first == "~" => std::env::home_dir(),
+        None => None,
+    };
+    let Some(mut path) = start.filter(|start| !start.as_os_str().is_empty()) else {
+        return text.into();
+    };
+    path.extend(rest.split('/').filter(|part| !part.is_empty()));
+    path
+}
+
+/// [`expand`] for a model, which is a name or a path.
+pub(crate) fn expand_model(model: &str) -> String {
+    expand(Path::new(model)).to_string_lossy().into_owned()
+}
+
+/// A value without the spaces and quotes that copying, `echo` or an environment file left around it.
+pub(crate) fn unquote(text: &str) -> &str {
+    let blank = |c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}');
+    let text = text.trim_matches(blank);
+    let quotes = [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’')];
+    let inner =
+        quotes.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close));
+    inner.unwrap_or(text).trim_matches(blank)
+}
+
+/// A text file of at most `most` bytes, unpacked if it is gzipped and passed through [`to_utf8`].
 pub(crate) fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     // Secrets are not left behind in buffers that grew.
     let length = file.metadata().map_or(0, |meta| meta.len()).min(most) + 1;
     let mut bytes = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
     file.take(most + 1).read_to_end(&mut bytes)?;
+    if bytes.starts_with(&[0x1f, 0x8b]) && bytes.len() as u64 <= most {
+        let packed = std::mem::take(&mut bytes);
+        flate2::read::MultiGzDecoder::new(packed.as_slice())
+            .take(most + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|error| invalid(format!("the gzip file is damaged ({error})")))?;
+    }
     if bytes.len() as u64 > most {
         let why = format!("it is larger than {} MiB", most >> 20);
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+        return Err(io::Error::new(ErrorKind::FileTooLarge, why));
     }
+    to_utf8(bytes)
+}
+
+/// Converts UTF-16, which PowerShell writes, and drops byte order marks at the start of every line,
+/// where joined files have them. Other bytes are not checked.
+pub(crate) fn to_utf8(bytes: Vec<u8>) -> io::Result<Vec<u8>> {
+    let mut bytes = match bytes[..] {
+        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => {
+            from_utf16(&Zeroizing::new(bytes), u16::from_le_bytes)?
+        }
+        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => {
+            from_utf16(&Zeroizing::new(bytes), u16::from_be_bytes)?
+        }
+        _ => bytes,
+    };
+    let (mut from, mut to) = (0, 0);
+    while from < bytes.len() {
+        if bytes[from..].starts_with(BYTE_ORDER_MARK) {
+            from += BYTE_ORDER_MARK.len();
+            continue;
+        }
+        let line = memchr::memchr(b'\n', &bytes[from..]).map_or(bytes.len() - from, |at| at + 1);
+        bytes.copy_within(from..from + line, to);
+        (from, to) = (from + line, to + line);
+    }
+    bytes.truncate(to);
     Ok(bytes)
 }
 
-/// The text of a small file.
-///
-/// # Errors
-/// As [`read`]; or it is not UTF-8.
+fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<Vec<u8>> {
+    let (pairs, odd) = bytes.as_chunks();
+    let mut text = String::with_capacity(pairs.len() + BYTE_ORDER_MARK.len());
+    text.extend(char::decode_utf16(pairs.iter().copied().map(unit)).map(|c| c.unwrap_or('\0')));
+    if text.contains('\0') || !odd.is_empty() {
+        return Err(invalid("it is neither UTF-8 nor UTF-16 text; save it as UTF-8".into()));
+    }
+    Ok(text.into_bytes())
+}
+
+fn invalid(why: String) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, why)
+}
+
+/// [`read`] for a small file that must be valid text.
 pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text");
-    String::from_utf8(read(path, TEXT_MAX)?).map_err(not_text)
+    String::from_utf8(read(path, TEXT_MAX)?).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        invalid(format!("line {line} is not UTF-8 text; save the file as UTF-8"))
+    })
+}
+
+/// What to add to a parser's message about `line` (from 1), if it has a character that only looks
+/// right, as text copied from a web page does.
+pub(crate) fn lookalike_hint(text: &str, line: usize) -> &'static str {
+    match text.lines().nth(line - 1).unwrap_or_default() {
+        line if line.contains(['\u{a0}', '\u{200b}']) => {
+            " (the line has a no-break or zero-width space; retype it)"
+        }
+        line if line.contains(['“', '”', '‘', '’']) => {
+            " (the line has curly quotes; use \")"
+        }
+        _ => "",
+    }
+}
+
+/// The one key or token in a file.
+pub(crate) fn read_secret(path: &Path) -> io::Result<Zeroizing<String>> {
+    Ok(Zeroizing::new(unquote(&Zeroizing::new(read_text(path)?)).to_owned()))
 }
 
 /// Writes a secret as one line into a file of mode 0600. Without `replace` the file must not exist.
@@ -54,3 +154,6 @@ pub(crate) fn write_secret(path: &Path, secret: &str, replace: bool) -> Result<(
         .map_err(fault)?;
     file.write_all(secret.as_bytes()).and_then(|()| file.write_all(b"\n")).map_err(fault)
 }
+
+#[cfg(test)]
+mod tests;

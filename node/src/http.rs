@@ -1,14 +1,15 @@
 //! The HTTP listeners: the API for everybody, metrics, and the admin verbs.
 
+pub(crate) mod access;
 mod serving;
 mod tls;
 
-use crate::admin::is_local;
+use crate::bind::Listener;
 use crate::config::HttpConfig;
 use crate::fault::Fault;
 use crate::keys::KeyFile;
 use crate::node::Node;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -31,7 +32,7 @@ const BACKLOG: u32 = 4096;
 /// megabytes a slow reader's progress does not show for minutes, and it looks like one that is gone.
 const SEND_BUFFER: u32 = 128 << 10;
 
-fn bind(addr: SocketAddr) -> Result<TcpListener, Fault> {
+fn bind(listener: Listener, addr: SocketAddr) -> Result<TcpListener, Fault> {
     let listen = || {
         let socket = match addr.is_ipv4() {
             true => TcpSocket::new_v4()?,
@@ -43,12 +44,7 @@ fn bind(addr: SocketAddr) -> Result<TcpListener, Fault> {
         socket.bind(addr)?;
         socket.listen(BACKLOG)
     };
-    listen().map_err(|error| {
-        Fault::new(
-            format!("cannot listen on {addr} (HTTP): {error}"),
-            "is another dynamo-node running there? choose another port with --http",
-        )
-    })
+    listen().map_err(|error| crate::bind::fault(listener, addr, &error))
 }
 
 /// Listeners that are bound and not yet served.
@@ -71,11 +67,8 @@ impl Listeners {
             }
             _ => None,
         };
-        let main = bind(config.listen)?;
-        let admin = match config.admin_listen {
-            Some(addr) => Some(bind(addr)?),
-            None => None,
-        };
+        let main = bind(Listener::Http, config.listen)?;
+        let admin = config.admin_listen.map(|addr| bind(Listener::Admin, addr)).transpose()?;
         Ok(Self { main, admin, keys, tls })
     }
 
@@ -108,10 +101,9 @@ impl Listeners {
             }
             None => Arc::new(frontend::Keys::open()),
         };
-        let mut api = frontend::router(cluster, keys, limits).merge(metrics);
-        if node.config.http.listen.ip().is_loopback() {
-            api = api.layer(axum::middleware::from_fn(only_local));
-        }
+        let access =
+            axum::middleware::from_fn_with_state(Arc::new(node.config.http.clone()), access::guard);
+        let api = frontend::router(cluster, keys, limits).merge(metrics).layer(access);
         let tls = self.tls.map(|(acceptor, certificate)| {
             node.tasks.spawn(certificate.watch(node.stop.clone()));
             acceptor
@@ -138,7 +130,7 @@ fn spawn(node: &Arc<Node>, listener: TcpListener, router: Router, tls: Option<Tl
 pub(crate) async fn echo() -> Result<(), Fault> {
     const ANSWER: [u8; 512] = [b'x'; 512];
     const BODY_MAX: usize = 32 << 20;
-    let listener = bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
+    let listener = bind(Listener::Http, SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let address = listener
         .local_addr()
         .map_err(|e| Fault::new(e, "cannot get the listener's address; try again"))?;
@@ -163,25 +155,6 @@ async fn one_host(request: Request, next: Next) -> Response {
         _ => "the request has more than one Host header",
     };
     error(&request, StatusCode::BAD_REQUEST, "invalid_request_error", message)
-}
-
-/// A listener on loopback answers callers that name this machine. A page in a browser that
-/// reached it under another name, or that came from another site, is refused.
-async fn only_local(
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
-    request: Request,
-    next: Next,
-) -> Response {
-    if is_local(&peer, request.headers()) {
-        return next.run(request).await;
-    }
-    refused(&request)
-}
-
-fn refused(request: &Request) -> Response {
-    let message = "this listener serves only programs on this machine, but the Host or Origin header \
-         names another host (use --insecure-http to serve other hosts)";
-    error(request, StatusCode::FORBIDDEN, "permission_error", message)
 }
 
 /// As the frontend's errors, in the dialect of the caller.

@@ -1,7 +1,7 @@
 //! The file of tenants and their API keys.
 
 use crate::fault::Fault;
-use crate::files::read_text;
+use crate::files::{lookalike_hint, read_text};
 use crate::reread::{self, check_owner_only};
 use frontend::{KeyError, Keys, TenantSpec};
 use serde::Deserialize;
@@ -46,24 +46,43 @@ fn read(path: &Path) -> Result<(blake3::Hash, Vec<TenantSpec>), Fault> {
     };
     check_owner_only(path, "the API keys")?;
     let text = Zeroizing::new(read_text(path).map_err(unreadable)?);
-    let file: File = toml::from_str(&text).map_err(|error| {
+    let wrong = |error: &toml::de::Error, why: &str| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count() + 1;
-        // Other messages of the parser repeat values, and these are secrets.
-        let named = ["unknown field", "missing field"];
-        let why = match error.message() {
-            text if named.iter().any(|named| text.starts_with(named)) => text,
-            _ => "invalid syntax or value",
-        };
-        Fault::new(format!("{at}, line {line}: {why}"), HELP)
-    })?;
+        Fault::new(format!("{at}, line {line}: {why}{}", lookalike_hint(&text, line)), HELP)
+    };
+    let document =
+        toml::Deserializer::parse(&text).map_err(|error| wrong(&error, error.message()))?;
+    let file: File = serde_path_to_error::deserialize(document)
+        .map_err(|error| wrong(error.inner(), describe(&error)))?;
     let tenants = file.tenant.into_iter().map(|entry| TenantSpec {
         name: entry.name,
-        keys: entry.keys,
+        keys: entry.keys.iter().map(|key| key.trim().to_owned()).collect(),
         priority: entry.priority,
         prompt_tokens_per_minute: NonZeroU32::new(entry.prompt_tokens_per_minute),
     });
     Ok((blake3::hash(text.as_bytes()), tenants.collect()))
+}
+
+/// Names the field and the form it needs. Most of serde's messages would repeat a secret.
+fn describe(error: &serde_path_to_error::Error<toml::de::Error>) -> &str {
+    let message = error.inner().message();
+    let field = error.path().iter().rev().find_map(|segment| match segment {
+        serde_path_to_error::Segment::Map { key } => Some(key.as_str()),
+        _ => None,
+    });
+    let unknown = message.starts_with("unknown field");
+    match field.unwrap_or_default() {
+        name if unknown && name.len() >= frontend::KEY_MIN => "unknown field",
+        _ if unknown || message.starts_with("missing field") => message,
+        "name" => "`name` must be a string in quotes",
+        "keys" => "`keys` must be a list of strings, as in keys = [\"…\"]",
+        "priority" => "`priority` must be an integer without quotes, as in priority = 2",
+        "prompt_tokens_per_minute" => {
+            "`prompt_tokens_per_minute` must be an integer from 0 to 4294967295, without quotes"
+        }
+        _ => "each tenant must begin with [[tenant]], in double brackets",
+    }
 }
 
 /// A file of keys that is in use.

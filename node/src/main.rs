@@ -6,8 +6,10 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)] // does I/O
 
 mod actors;
+mod address;
 mod admin;
 mod bench;
+mod bind;
 mod catalog;
 mod cli;
 mod client;
@@ -20,6 +22,7 @@ mod files;
 mod host;
 mod http;
 mod keys;
+mod limits;
 mod logging;
 mod manual;
 mod membership;
@@ -58,6 +61,7 @@ fn main() -> ExitCode {
             None => error.exit(), // help or version was asked for
         },
     };
+    limits::raise_open_files();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let outcome = match runtime {
         Ok(runtime) => {

@@ -5,13 +5,10 @@ use crate::fault::Fault;
 use crate::files;
 use crate::print::print;
 use sim::{Options, Report, Scenario, Trace, run, shrink};
-use std::io::Read;
 use std::path::Path;
 use std::time::Instant;
 
 /// Bytes of a trace, unpacked.
-/// Longest scenario.
-const SCENARIO_MAX: u64 = 4 << 20;
 const TRACE_MAX: u64 = 2 << 30;
 
 /// Runs the seeds and prints the reports; fails when a checker found something.
@@ -34,6 +31,9 @@ pub(crate) fn simulate(args: &SimArgs) -> Result<(), Fault> {
         report.figures.insert("wall_s".into(), wall_s);
         report.figures.insert("events_per_wall_s".into(), report.events as f64 / wall_s);
         report.figures.insert("virtual_s_per_wall_s".into(), report.virtual_s / wall_s);
+        if let Some(trace) = &trace {
+            note_omissions(trace, &scenario, &mut report);
+        }
         show(args, &report)?;
         if !report.is_fine() {
             bad += 1;
@@ -76,30 +76,51 @@ fn read(path: &Path, most: u64) -> Result<Vec<u8>, Fault> {
 }
 
 fn read_scenario(path: &Path) -> Result<Scenario, Fault> {
-    Scenario::parse(&String::from_utf8_lossy(&read(path, SCENARIO_MAX)?)).map_err(unfit)
+    Scenario::parse(&String::from_utf8_lossy(&read(path, files::TEXT_MAX)?)).map_err(unfit)
 }
 
 fn read_trace(path: &Path) -> Result<Trace, Fault> {
-    let mut bytes = read(path, TRACE_MAX)?;
-    if bytes.starts_with(&[0x1f, 0x8b]) {
-        let mut plain = Vec::new();
-        let unpacked = flate2::read::MultiGzDecoder::new(bytes.as_slice());
-        unpacked.take(TRACE_MAX).read_to_end(&mut plain).map_err(|error| {
-            Fault::usage(
-                format!("{}: {error}", path.display()),
-                "the gzip file is damaged; replace it or use an uncompressed trace",
-            )
-        })?;
-        bytes = plain;
-    }
+    let bytes = read(path, TRACE_MAX)?;
     let wrong = |error: sim::TraceError| {
         Fault::usage(
             error.to_string(),
-            "a trace is JSON lines of requests (timestamp, input_length, output_length, \
-             hash_ids) or of sessions (session, block_size, reqs)",
+            "a trace is JSON lines of requests (timestamp as a number of milliseconds, \
+             input_length, output_length, hash_ids) or of sessions (session, block_size, reqs)",
         )
     };
-    Trace::parse(&String::from_utf8_lossy(&bytes)).map_err(wrong)
+    let trace = Trace::parse(&String::from_utf8_lossy(&bytes)).map_err(wrong)?;
+    if let Some(unit) = trace.absolute_unit() {
+        eprintln!(
+            "note: the trace's times are read as {unit} since 1970; the earliest is the start"
+        );
+    }
+    Ok(trace)
+}
+
+/// Adds to the report, and warns of, the part of a trace that is not played as recorded.
+fn note_omissions(trace: &Trace, scenario: &Scenario, report: &mut Report) {
+    let fit = trace.fit(scenario);
+    let left_out = fit.late + fit.over_limit + fit.without_hashes;
+    for (name, count) in [("", fit.total), ("_left_out", left_out), ("_shortened", fit.shortened)] {
+        report.figures.insert(format!("trace_requests{name}"), count as f64);
+    }
+    let late = format!(
+        "left out: the run ends after {} s; use --seconds {}",
+        scenario.seconds, fit.seconds_needed
+    );
+    for (count, why) in [
+        (fit.late, late.as_str()),
+        (fit.over_limit, "left out: raise workload.trace_requests in the scenario"),
+        (fit.without_hashes, "left out: they have no `h`"),
+        (
+            fit.shortened,
+            "shortened: raise cluster.context or workload.trace_shrink in the scenario",
+        ),
+    ] {
+        if count > 0 {
+            eprintln!("warning: {count} of the trace's {} requests were {why}", fit.total);
+        }
+    }
 }
 
 fn show(args: &SimArgs, report: &Report) -> Result<(), Fault> {

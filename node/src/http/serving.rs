@@ -1,24 +1,47 @@
-//! Connections of an HTTP listener: accepted, served, closed when nothing comes.
+//! Accepts, serves and closes the connections of an HTTP listener.
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::ConnectInfo;
-use axum::http::Request;
+use axum::http::{HeaderValue, Request, header};
+use axum::response::Response;
+use futures::{StreamExt, stream};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulShutdown;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tower::Service;
 
 /// Most bytes of a request's head, and of its body at a time: anybody may send so many before a key is
 /// looked at.
 const HEAD_MAX: usize = 64 << 10;
-/// After an accept that failed, which is mostly for want of file descriptors.
-const BREATH: Duration = Duration::from_millis(50);
+/// Pause after a failed accept, which mostly means that no file descriptor is left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// An idle connection stays open this much longer than announced, for a request already on its way.
+const IDLE_GRACE: Duration = Duration::from_secs(1);
+/// How long a closing connection discards input: in all, and while none arrives.
+const LINGER: Duration = Duration::from_secs(30);
+const LINGER_SILENCE: Duration = Duration::from_secs(5);
+
+/// What the connections of a listener share.
+struct Server {
+    router: Router,
+    idle: Duration,
+    keep_alive: Option<HeaderValue>,
+    tls: Option<TlsAcceptor>,
+    stop: CancellationToken,
+}
 
 /// Serves until `stop`, then ends the connections after the answers that are under way. A
 /// connection on which no request has begun, or no whole head has come, for `idle` is closed. With
@@ -30,63 +53,128 @@ pub(super) async fn serve(
     tls: Option<TlsAcceptor>,
     stop: CancellationToken,
 ) {
-    let mut http = hyper::server::conn::http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(idle).max_buf_size(HEAD_MAX);
-    let connections = GracefulShutdown::new();
-    while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
-        let (stream, peer) = match accepted {
-            Ok(accepted) => accepted,
+    let keep_alive = format!("timeout={}", idle.as_secs()).try_into().ok();
+    let server = Arc::new(Server { router, idle: idle + IDLE_GRACE, keep_alive, tls, stop });
+    let connections = TaskTracker::new();
+    while let Some(accepted) = server.stop.run_until_cancelled(listener.accept()).await {
+        match accepted {
+            Ok((stream, peer)) => drop(connections.spawn(server.clone().connection(stream, peer))),
             Err(error) => {
-                tracing::warn!(%error, "an HTTP connection could not be accepted");
-                tokio::time::sleep(BREATH).await;
-                continue;
+                tracing::warn!(
+                    %error,
+                    "an HTTP connection could not be accepted; check the limit on open files \
+                     (ulimit -Hn, or LimitNOFILE= under systemd)"
+                );
+                tokio::time::sleep(ACCEPT_PAUSE).await;
             }
-        };
-        // Tokens are small and shall not wait for each other.
+        }
+    }
+    connections.close();
+    connections.wait().await;
+}
+
+impl Server {
+    /// Gives up on `work` after `limit`, or when the node stops.
+    async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        self.stop.run_until_cancelled(timeout(limit, work)).await?.ok()
+    }
+
+    async fn connection(self: Arc<Self>, stream: TcpStream, peer: SocketAddr) {
+        // Tokens are small and must not wait for each other.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%peer, %error, "no TCP_NODELAY");
         }
-        let router = router.clone();
-        let service = service_fn(move |mut request: Request<Incoming>| {
-            request.extensions_mut().insert(ConnectInfo(peer));
-            router.clone().call(request.map(Body::new))
-        });
-        let (http, watcher, tls) = (http.clone(), connections.watcher(), tls.clone());
-        let stop = stop.clone();
-        tokio::spawn(async move {
-            // A connection that says nothing costs neither a buffer nor a parser.
-            // Nor does the node wait for it when it stops.
-            let mut byte = [0];
-            let first = tokio::time::timeout(idle, stream.peek(&mut byte));
-            match stop.run_until_cancelled(first).await {
-                Some(Ok(Ok(1..))) => {}
-                // Silence, the end, or an error.
-                _ => return,
-            }
-            let ended = match tls {
-                None => {
-                    let connection = http.serve_connection(TokioIo::new(stream), service);
-                    Box::pin(watcher.watch(connection)).await
+        // The futures below are boxed so that a silent connection costs no buffer and no parser.
+        let Some(Ok(1..)) = self.within(self.idle, stream.peek(&mut [0])).await else { return };
+        let Some(tls) = &self.tls else { return Box::pin(self.requests(stream, peer)).await };
+        let secured = async {
+            match self.within(self.idle, tls.accept(stream)).await {
+                Some(Ok(stream)) => self.requests(stream, peer).await,
+                Some(Err(error)) => {
+                    tracing::debug!(%peer, %error, "the TLS handshake with a client failed");
                 }
-                Some(tls) => match stop
-                    .run_until_cancelled(Box::pin(tokio::time::timeout(idle, tls.accept(stream))))
-                    .await
-                {
-                    Some(Ok(Ok(stream))) => {
-                        let connection = http.serve_connection(TokioIo::new(stream), service);
-                        Box::pin(watcher.watch(connection)).await
-                    }
-                    Some(Ok(Err(error))) => {
-                        tracing::debug!(%peer, %error, "the TLS handshake with a client failed");
-                        return;
-                    }
-                    Some(Err(_)) | None => return,
-                },
-            };
-            if let Err(error) = ended {
-                tracing::debug!(%peer, %error, "an HTTP connection failed");
+                None => {}
             }
-        });
+        };
+        Box::pin(secured).await;
     }
-    connections.shutdown().await;
+
+    async fn requests(&self, stream: impl AsyncRead + AsyncWrite + Unpin, peer: SocketAddr) {
+        let service = service_fn(|request| Box::pin(self.answer(request, peer)));
+        let mut connection = hyper::server::conn::http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.idle)
+            .max_buf_size(HEAD_MAX)
+            .serve_connection(TokioIo::new(stream), service);
+        // A token of its own, because it is polled with every write and polling takes its lock.
+        let ended = match self.stop.child_token().run_until_cancelled(&mut connection).await {
+            Some(ended) => ended,
+            None => {
+                std::pin::Pin::new(&mut connection).graceful_shutdown();
+                (&mut connection).await
+            }
+        };
+        if let Err(error) = ended {
+            tracing::debug!(%peer, %error, "an HTTP connection failed");
+        }
+        let stream = connection.into_parts().io.into_inner();
+        self.within(LINGER, linger(stream)).await;
+    }
+
+    /// Answers a request and tells the client whether, and how long, it can reuse the connection.
+    async fn answer(
+        &self,
+        mut request: Request<Incoming>,
+        peer: SocketAddr,
+    ) -> Result<Response, Infallible> {
+        request.extensions_mut().insert(ConnectInfo(peer));
+        let body_read = Arc::new(AtomicBool::new(request.body().is_end_stream()));
+        let flag = body_read.clone();
+        let end = stream::poll_fn(move |_| {
+            flag.store(true, Ordering::Relaxed);
+            Poll::Ready(None)
+        });
+        let request =
+            request.map(|body| Body::from_stream(Body::new(body).into_data_stream().chain(end)));
+        let mut response = self.router.clone().call(request).await?;
+        if !body_read.load(Ordering::Relaxed) {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        } else if let Some(keep_alive) = &self.keep_alive {
+            response.headers_mut().insert("keep-alive", keep_alive.clone());
+        }
+        Ok(response)
+    }
+}
+
+/// Closes in stages (RFC 9112, 9.6). Closing with unread input would reset the connection, and a
+/// client that is still sending its body would never see the answer.
+async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    // It may be shut down already.
+    let _ = stream.shutdown().await;
+    let mut discarded = vec![0; 16 << 10];
+    while let Ok(Ok(1..)) = timeout(LINGER_SILENCE, stream.read(&mut discarded)).await {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// F7, on a simulated clock.
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_never_stops_sending_is_cut_off() {
+        let (router, stop) = (Router::new(), CancellationToken::new());
+        let server = Server { router, idle: LINGER * 9, keep_alive: None, tls: None, stop };
+        let (mut client, stream) = tokio::io::duplex(1 << 10);
+        let send = async {
+            client.write_all(b"POST / HTTP/1.1\r\ncontent-length: 999\r\n\r\n").await.unwrap();
+            let mut seconds = 0;
+            while seconds < 999 && client.write_all(b"x").await.is_ok() {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                seconds += 1;
+            }
+            seconds
+        };
+        let ((), seconds) = tokio::join!(server.requests(stream, ([127, 0, 0, 1], 1).into()), send);
+        assert!(LINGER.as_secs().abs_diff(seconds) <= 1, "{seconds}");
+    }
 }

@@ -1,4 +1,4 @@
-use super::{one_host, refused};
+use super::{error, one_host};
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -22,14 +22,14 @@ async fn strangers_are_refused_in_their_dialect() {
             let version = HeaderValue::from_static("2023-06-01");
             request.headers_mut().insert("anthropic-version", version);
         }
-        let response = refused(&request);
+        let response = error(&request, StatusCode::FORBIDDEN, "permission_error", "why");
         assert_eq!(response.status(), StatusCode::FORBIDDEN);
         let id = response.headers()["request-id"].to_str().unwrap().to_owned();
         let body = to_bytes(response.into_body(), 1 << 16).await.unwrap();
         let body: Value = serde_json::from_slice(&body).unwrap();
         let error = body["error"].as_object().unwrap();
         assert_eq!(error["type"], "permission_error");
-        assert!(error["message"].as_str().unwrap().contains("Host or Origin"));
+        assert_eq!(error["message"], "why");
         if messages {
             assert_eq!(body["type"], "error");
             assert_eq!(body["request_id"], id.as_str());

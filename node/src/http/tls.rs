@@ -1,6 +1,7 @@
 //! TLS of the API listener: a certificate that is read again when it changes.
 
 use crate::fault::Fault;
+use crate::files;
 use crate::reread::{check_owner_only, watch};
 use arc_swap::ArcSwap;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
+use zeroize::Zeroizing;
 
 /// The certificate of now.
 #[derive(Debug)]
@@ -71,6 +73,13 @@ impl Certificate {
     }
 }
 
+/// A PEM file without the indentation that pasting leaves.
+fn read_pem(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
+    let bytes = Zeroizing::new(files::read(path, files::TEXT_MAX)?);
+    let lines: Vec<_> = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect();
+    Ok(Zeroizing::new(lines.join(&b'\n')))
+}
+
 fn read(chain: &Path, key: &Path) -> Result<(blake3::Hash, CertifiedKey), Fault> {
     const HELP: &str = "set http.tls_cert to a PEM file with the certificate chain and http.tls_key to a PEM \
          file with its private key";
@@ -78,17 +87,19 @@ fn read(chain: &Path, key: &Path) -> Result<(blake3::Hash, CertifiedKey), Fault>
     let wrong = |path: &Path, why: String| Fault::new(format!("{}: {why}", path.display()), HELP);
     let mut hash = blake3::Hasher::new();
     let mut certificates = Vec::new();
-    let found = CertificateDer::pem_file_iter(chain).map_err(|e| wrong(chain, e.to_string()))?;
-    for certificate in found {
+    let pem = |path| read_pem(path).map_err(|error| wrong(path, error.to_string()));
+    for certificate in CertificateDer::pem_slice_iter(&pem(chain)?) {
         let certificate = certificate.map_err(|error| wrong(chain, error.to_string()))?;
         hash.update(&certificate);
         certificates.push(certificate);
     }
     if certificates.is_empty() {
-        return Err(wrong(chain, "the file contains no certificate".into()));
+        return Err(wrong(chain, "the file contains no certificate in PEM form".into()));
     }
-    let secret =
-        PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(key, error.to_string()))?;
+    // The parser's own errors can quote the file.
+    let secret = PrivateKeyDer::from_pem_slice(&pem(key)?).map_err(|_| {
+        wrong(key, "the file contains no unencrypted private key in PEM form".into())
+    })?;
     hash.update(secret.secret_der());
     let provider: CryptoProvider = ring::default_provider();
     let certified = CertifiedKey::from_der(certificates, secret, &provider).map_err(|error| {

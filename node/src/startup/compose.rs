@@ -6,9 +6,10 @@ use crate::actors::shell::{Mail, Parts, Shell, Wired};
 use crate::catalog::{Catalog, Own, routing_id};
 use crate::clock::Clock;
 use crate::fault::Fault;
-use crate::files::{read_text, write_secret};
+use crate::files::{read_secret, write_secret};
 use crate::host::NodeHost;
 use crate::http::Listeners;
+use crate::limits::Memory;
 use crate::membership::{KnownMember, Membership, Roster};
 use crate::models;
 use crate::node::{LocalEngine, Node, Placement};
@@ -74,8 +75,7 @@ fn serve_model(home: &Home, clock: Clock) -> Result<Served, Fault> {
     tracing::info!(model = models::wanted(config), "loading the model");
     let models::Opened { model, name, aliases } = models::open(config)?;
     let storage = engines::storage(config, &model);
-    let dram_bytes = home.config.dram.mib.saturating_mul(1 << 20);
-    fits_memory(engines::pool_bytes(config, &storage).saturating_add(dram_bytes))?;
+    let dram_bytes = Memory::read().fit_dram(&engines::memory(&home.config, &model, &storage))?;
     let pool = tiers::dram_pool(dram_bytes, &storage)
         .map_err(|error| Fault::new(error, "change dram.mib"))?;
     let disk = disk::start(&home.config, &storage, &routing_id(&model.routing()), &pool, clock)?;
@@ -106,22 +106,6 @@ fn serve_model(home: &Home, clock: Clock) -> Result<Served, Fault> {
         events: vec![(id, receiver)],
         disk,
     })
-}
-
-/// Refuses pools that this machine's memory cannot hold, before anything is reserved.
-fn fits_memory(bytes: u64) -> Result<(), Fault> {
-    let info = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total = info.lines().find_map(|line| {
-        let kib = line.strip_prefix("MemTotal:")?.trim().strip_suffix("kB")?.trim();
-        kib.parse::<u64>().ok()?.checked_mul(1024)
-    });
-    match total {
-        Some(total) if bytes > total => Err(Fault::new(
-            format!("the pools need {} MiB, this machine has {} MiB", bytes >> 20, total >> 20),
-            "make engine.kv_tokens or dram.mib smaller",
-        )),
-        _ => Ok(()),
-    }
 }
 
 /// The machines, not yet running.
@@ -224,8 +208,8 @@ fn roster(home: &Home, membership: &Membership) -> Result<Roster, Fault> {
 /// The key of the admin verbs: made once, kept in `DIR/admin-key`.
 fn admin_key(dir: &Path) -> Result<Zeroizing<String>, Fault> {
     let file = dir.join("admin-key");
-    if let Ok(text) = read_text(&file) {
-        return Ok(Zeroizing::new(text.trim().to_owned()));
+    if let Ok(key) = read_secret(&file) {
+        return Ok(key);
     }
     let hex: Vec<String> = entropy::<24>()?.iter().map(|b| format!("{b:02x}")).collect();
     let key = Zeroizing::new(hex.concat());
@@ -243,6 +227,7 @@ pub(super) async fn run(
         put(&home.records, "cluster", b"self", &membership)?;
     }
     let clock = Clock::start();
+    home.config.warn();
     let listeners = Listeners::bind(&home.config.http)?;
     let host = Arc::new(NodeHost::new());
     let transfer = bind_transfer(&home, &membership, host.clone())?;
@@ -366,9 +351,7 @@ fn bind_transfer(
         },
         throttle_bytes_s: (throttle > 0.0).then_some((throttle * 1e6) as u64),
     };
-    transfer::Transfer::bind(config, host).map_err(|error| {
-        Fault::new(error, "is another dynamo-node running there? a node uses its port and the next one; choose another with --listen")
-    })
+    transfer::Transfer::bind(config, host).map_err(crate::bind::transfer_fault)
 }
 
 /// From now on SIGTERM and SIGINT are for [`until_stopped`].

@@ -1,51 +1,71 @@
 //! How a user names a member to join through, and hands over a token.
 
+use crate::address::{self, Address, CLUSTER_PORT, HTTP_PORT};
 use crate::cli::JoinArgs;
 use crate::fault::Fault;
-use crate::files::read_text;
+use crate::files::{read_text, unquote};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use protocol::trust::JoinToken;
 use std::io::{BufRead, IsTerminal};
 use std::net::SocketAddr;
+use std::time::Duration;
 use zeroize::Zeroizing;
 
-/// Addresses behind `host:port`, a multiaddr (`/ip4/…/tcp/…`) or a ticket (`dnt1-…@addr,addr`).
+/// The addresses behind an [`Address`], a multiaddr (`/ip4/…/tcp/…`) or a ticket (`dnt1-…@addr,addr`).
 pub(super) async fn resolve(peer: &str) -> Result<Vec<SocketAddr>, Fault> {
-    let bad = || {
-        Fault::usage(
-            format!("{peer:?} is not a peer address"),
-            "give host:port, a multiaddr such as /ip4/10.0.0.1/tcp/7600, or a ticket",
-        )
+    let peer = unquote(peer);
+    let help = format!(
+        "give a member's cluster address (its --listen, usually HOST:{CLUSTER_PORT}), or the \
+         output of `dynamo-node ticket` on that member"
+    );
+    if JoinToken::parse(peer).is_ok() {
+        return Err(Fault::usage("PEER is a join token, which belongs in --token-file", help));
+    }
+    let bad = |why: &str| Fault::usage(format!("{peer:?} is not a peer address: {why}"), &help);
+    let list = if peer.starts_with("dnt1-") {
+        peer.split_once('@').ok_or_else(|| bad("the ticket is incomplete"))?.1.to_owned()
+    } else if peer.starts_with('/') {
+        from_multiaddr(peer).ok_or_else(|| bad("a multiaddr looks like /ip4/10.0.0.1/tcp/7600"))?
+    } else {
+        peer.to_owned()
     };
-    if let Some(ticket) = peer.strip_prefix("dnt1-") {
-        let (_, addresses) = ticket.split_once('@').ok_or_else(bad)?;
-        let parsed: Option<Vec<SocketAddr>> =
-            addresses.split(',').map(|a| a.parse().ok()).collect();
-        return parsed.filter(|addresses| !addresses.is_empty()).ok_or_else(bad);
+    let mut found = Vec::new();
+    for text in list.split(',') {
+        let address = Address::parse(text).map_err(|why| bad(&why))?;
+        let port = address.port().map_err(|why| bad(&why))?;
+        let doubtful = address.scheme() == Some("http") || port == HTTP_PORT;
+        if address.scheme() == Some("https") || (doubtful && speaks_http(text).await) {
+            let why = format!("{text} is an HTTP port, but nodes join through the cluster port");
+            return Err(Fault::new(why, help));
+        }
+        let resolved = tokio::task::spawn_blocking(move || address.resolve()).await;
+        let resolved = resolved.unwrap_or_else(|error| Err(error.to_string()));
+        found.extend(resolved.map_err(|why| Fault::new(why, "check the host name"))?);
     }
-    if peer.starts_with('/') {
-        return Ok(vec![from_multiaddr(peer).ok_or_else(bad)?]);
-    }
-    if peer.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-        return Err(bad());
-    }
-    let found = tokio::net::lookup_host(peer).await.map_err(|error| {
-        Fault::new(format!("cannot look up {peer}: {error}"), "check the host name")
-    })?;
-    Ok(found.collect())
+    Ok(found)
 }
 
-fn from_multiaddr(text: &str) -> Option<SocketAddr> {
+async fn speaks_http(address: &str) -> bool {
+    let client = load::client::plain_http().redirect(reqwest::redirect::Policy::none());
+    match (client.timeout(Duration::from_secs(3)).build(), address::http_url(address, "/live")) {
+        (Ok(client), Ok(url)) => client.get(url).send().await.is_ok(),
+        _ => false,
+    }
+}
+
+/// A multiaddr as `HOST:PORT`.
+fn from_multiaddr(text: &str) -> Option<String> {
     let address: Multiaddr = text.parse().ok()?;
     let mut parts = address.iter();
-    let ip = match parts.next()? {
-        Protocol::Ip4(ip) => ip.into(),
-        Protocol::Ip6(ip) => ip.into(),
+    let host = match parts.next()? {
+        Protocol::Ip4(ip) => ip.to_string(),
+        Protocol::Ip6(ip) => format!("[{ip}]"),
+        Protocol::Dns(name) | Protocol::Dns4(name) | Protocol::Dns6(name) => name.into_owned(),
         _ => return None,
     };
     match parts.next()? {
-        Protocol::Tcp(port) | Protocol::Udp(port) => Some(SocketAddr::new(ip, port)),
+        Protocol::Tcp(port) | Protocol::Udp(port) => Some(format!("{host}:{port}")),
         _ => None,
     }
 }
@@ -67,5 +87,8 @@ pub(super) fn token(args: &JoinArgs) -> Result<JoinToken, Fault> {
         }
         (None, Err(_)) => return Err(Fault::usage("no join token was given", help)),
     };
-    JoinToken::parse(&Zeroizing::new(text)).map_err(|error| Fault::usage(error.to_string(), help))
+    let mut text = Zeroizing::new(text);
+    // Terminals and mail programs wrap a line as long as a token.
+    text.retain(|c| !c.is_whitespace());
+    JoinToken::parse(unquote(&text)).map_err(|error| Fault::usage(error.to_string(), help))
 }

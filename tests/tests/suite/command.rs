@@ -1,8 +1,9 @@
 //! Runs the command line and looks at how it ends.
 
-use crate::kit::{PATIENCE, binary};
+use crate::kit::{PATIENCE, binary, eventually};
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -62,6 +63,17 @@ impl Process {
         Ended { code: status.code(), stdout: self.read("out"), stderr: self.read("err") }
     }
 
+    /// Waits for a node's ready line.
+    pub(crate) async fn ready(mut self) -> Self {
+        eventually("the node is ready", async || {
+            assert!(!self.has_ended(), "{}", self.stderr());
+            let line = self.stdout();
+            (line.starts_with("ready ") && line.ends_with('\n')).then_some(())
+        })
+        .await;
+        self
+    }
+
     /// True when it has ended.
     pub(crate) fn has_ended(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
@@ -89,7 +101,14 @@ impl Drop for Process {
     }
 }
 
-/// A folder in which commands run; `{}` in nothing, paths are relative to it.
+/// A node that is ready, and its ports.
+pub(crate) struct Running {
+    pub(crate) process: Process,
+    pub(crate) http: u16,
+    pub(crate) cluster: u16,
+}
+
+/// A folder in which commands run; paths are relative to it.
 pub(crate) struct Bench {
     folder: tempfile::TempDir,
     runs: std::cell::Cell<usize>,
@@ -109,6 +128,23 @@ impl Bench {
         let path = self.path(name);
         std::fs::write(&path, content).unwrap();
         path.display().to_string()
+    }
+
+    /// Writes a file that only its owner may read.
+    pub(crate) fn secret(&self, name: &str, content: impl AsRef<[u8]>) {
+        let mode = std::fs::Permissions::from_mode(0o600);
+        std::fs::set_permissions(self.file(name, content), mode).unwrap();
+    }
+
+    /// Starts a node with the mock engine and the data folder `data`.
+    pub(crate) async fn start(&self, flags: &str, config: impl AsRef<[u8]>) -> Running {
+        let (http, cluster) = ports();
+        self.file("node.toml", config);
+        let process = self.spawn(&format!(
+            "start --engine mock --config node.toml --data-dir data --http 127.0.0.1:{http} \
+             --listen 127.0.0.1:{cluster} {flags}"
+        ));
+        Running { process: process.ready().await, http, cluster }
     }
 
     /// Starts the binary with arguments separated by spaces, in this folder.
@@ -140,6 +176,12 @@ impl Bench {
     pub(crate) fn run(&self, arguments: &str) -> Ended {
         self.spawn(arguments).ended(PATIENCE)
     }
+}
+
+/// A text as Windows PowerShell saves it.
+pub(crate) fn utf16(text: &str) -> Vec<u8> {
+    let text = format!("\u{feff}{text}\n").replace('\n', "\r\n");
+    text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
 /// `--http … --listen …` with ports that are free now.

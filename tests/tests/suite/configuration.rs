@@ -19,6 +19,8 @@ fn wrong_configuration_files() {
         ("[engine]\n\nthreads = \"two\"", ["two", "line 3"]),
         ("[http]\nlisten = \"somewhere\"", ["listen", "line 2"]),
         ("[node]\nsite = 5", ["invalid type", "line 2"]),
+        ("[node]\nsite\u{a0}= \"a\"", ["no-break", "line 2"]),
+        ("[node]\nsite = “a”", ["curly quotes", "line 2"]),
         ("this is not TOML", ["line 1", "expected"]),
         ("[gossip]\nheartbeat_ms = 5000", ["heartbeat_ms", "suspect_ms"]),
         ("[placement]\npolicy = \"fastest\"", ["fastest", "round-robin"]),
@@ -112,8 +114,9 @@ fn words<'a>(text: &'a str, start: &str) -> Vec<&'a str> {
     text.split(separators).filter(|word| word.starts_with(start)).collect()
 }
 
+/// O7. `tests/fresh` runs the same cases under systemd.
 #[test]
-fn the_unit_does_not_restart_a_node_whose_configuration_is_wrong() {
+fn the_unit_does_not_restart_a_failing_node_forever() {
     let bench = Bench::new();
     let unit = std::fs::read_to_string(deploy("dynamo-node.service")).unwrap();
     let setting = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
@@ -121,6 +124,12 @@ fn the_unit_does_not_restart_a_node_whose_configuration_is_wrong() {
     let command = setting("ExecStart=dynamo-node ").replace("/etc/dynamo-node.toml", &wrong);
     let code = setting("RestartPreventExitStatus=").parse().unwrap();
     bench.run(&command).refused_with(code, &["modle"]);
+    // A taken port is retried. The starts must reach the limit even if each takes a minute to fail.
+    let number = |key| setting(key).trim_end_matches("min").parse::<u32>().unwrap();
+    let starts_s = number("StartLimitBurst=") * (number("RestartSec=") + 60);
+    assert!(setting("StartLimitIntervalSec=").ends_with("min"));
+    assert!(starts_s < number("StartLimitIntervalSec=") * 60);
+    assert!(unit.rfind("StartLimit") < unit.find("[Service]"), "the limit belongs in [Unit]");
 }
 
 #[test]

@@ -65,6 +65,7 @@ async fn keys_let_in_and_a_changed_file_is_read_again() {
     assert!(!log.contains(first) && !log.contains(second), "{log}");
 }
 
+/// F9
 #[test]
 fn a_wrong_file_of_keys_is_refused_in_words_without_its_keys() {
     let bench = Bench::new();
@@ -72,7 +73,16 @@ fn a_wrong_file_of_keys_is_refused_in_words_without_its_keys() {
     let file = bench.path("keys.toml");
     let config = bench.file("node.toml", format!("[http]\nkeys = {:?}\n", file.display()));
     for (text, mode, words) in [
-        (format!("[[tenant]]\nname = \"a\"\nkeys = \"{secret}\"\n"), 0o600, "line 3"),
+        (
+            format!("[[tenant]]\nname = \"a\"\nkeys = \"{secret}\"\n"),
+            0o600,
+            "line 3: `keys` must be a list",
+        ),
+        ("[[tenant]]\npriority = \"2\"".into(), 0o600, "line 2: `priority` must be an integer"),
+        ("[[tenant]]\nprompt_tokens_per_minute = -1".into(), 0o600, "minute` must be an integer"),
+        (format!("[tenant]\nkeys = [\"{secret}\"]"), 0o600, "double brackets"),
+        (format!("[[tenant]]\nkeys = [{secret}]"), 0o600, "must be quoted"),
+        (format!("{secret} = \"a\""), 0o600, "line 1: unknown field"),
         (
             format!("[[tenant]]\nname = \"a\"\nkeyz = [\"{secret}\"]\n"),
             0o600,

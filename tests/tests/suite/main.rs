@@ -14,6 +14,8 @@ mod models;
 mod prompts;
 mod stream;
 
+mod access;
+mod closing;
 mod configuration;
 mod cost;
 mod crashes;
@@ -25,6 +27,7 @@ mod garbage;
 mod gone_clients;
 mod house;
 mod hub;
+mod inputs;
 mod joins;
 mod kept;
 mod keys;

@@ -1,6 +1,6 @@
 //! `dynamo-node sim`: same seed, same digest, in every process.
 
-use crate::command::Bench;
+use crate::command::{Bench, utf16};
 use crate::kit::binary;
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
@@ -23,6 +23,36 @@ fn a_seed_has_one_digest_in_all_processes() {
     let first = digest(&bench, 5);
     assert_eq!(first, digest(&bench, 5));
     assert_ne!(first, digest(&bench, 6));
+}
+
+/// F3
+#[test]
+fn a_trace_may_count_from_1970_and_what_is_left_out_is_told() {
+    let bench = Bench::new();
+    bench.file("scenario", utf16("nodes = 1"));
+    let run = |start_s: u64, per_s: u64, seconds: u32| {
+        let line = |n| {
+            let time = (start_s + n) * per_s;
+            format!(r#"{{"timestamp":{time},"input_length":9,"output_length":2,"hash_ids":[1]}}"#)
+        };
+        bench.file("trace", utf16(&(0..10).map(line).collect::<Vec<_>>().join("\n")));
+        let ended =
+            bench.run(&format!("sim --scenario scenario --trace trace --seconds {seconds} --json"));
+        let report: Value = serde_json::from_str(&ended.stdout).expect(&ended.stderr);
+        let figure = |name: &str| report["figures"][name].as_f64().unwrap();
+        // The simulator adds one request to see that the node is alive.
+        assert_eq!(figure("requests_asked") + figure("trace_requests_left_out"), 11.0);
+        ended.stderr
+    };
+    let now = 1_790_000_000;
+    for (start_s, per_s) in
+        [(0, 1000), (now, 1), (now, 1000), (now, 1_000_000), (now, 1_000_000_000)]
+    {
+        let told = run(start_s, per_s, 5);
+        assert!(told.contains("6 of the trace's 10 requests were left out"), "{told}");
+        assert!(told.contains("--seconds 11"), "{told}");
+    }
+    assert_eq!(run(0, 1000, 11), "");
 }
 
 #[test]

@@ -34,9 +34,40 @@ fn ports_in_use() {
     refused("tcp", port);
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     refused("udp", taken.local_addr().unwrap().port());
-    let nowhere =
-        format!("start {} --data-dir nowhere --http 192.0.2.1:1 --insecure-http", model());
-    bench.run(&nowhere).refused_with(1, &["192.0.2.1:1"]);
+}
+
+/// O11
+#[test]
+fn an_address_that_the_machine_lacks_is_named_with_its_flag() {
+    let bench = Bench::new();
+    for flag in ["--http", "--admin", "--listen"] {
+        let http = if flag == "--http" { "" } else { "--http 127.0.0.1:0" };
+        let start = format!(
+            "start --engine none --data-dir d --insecure-http {http} {flag} 192.0.2.1:7600"
+        );
+        let (error, help) = bench.run(&start).refused(1);
+        assert!(error.contains("192.0.2.1 is not an address of this machine"), "{error}");
+        assert!(help.contains(flag), "{help}");
+    }
+}
+
+/// O10
+#[tokio::test]
+async fn a_low_soft_limit_on_open_files_does_not_limit_connections() {
+    let bench = Bench::new();
+    let (port, cluster) = ports();
+    let script = format!(
+        "ulimit -Sn 64 && exec \"$0\" start --engine none --data-dir d --http 127.0.0.1:{port} \
+         --listen 127.0.0.1:{cluster} >log 2>&1"
+    );
+    let mut shell = Command::new("sh");
+    let _node = Reaped(
+        shell.args(["-c", &script]).arg(binary()).current_dir(bench.path("")).spawn().unwrap(),
+    );
+    let live = async || http().get(format!("http://127.0.0.1:{port}/live")).send().await.ok();
+    eventually("the node answers", live).await;
+    let _held = [(); 200].map(|()| std::net::TcpStream::connect(("127.0.0.1", port)).unwrap());
+    assert!(live().await.is_some());
 }
 
 #[tokio::test]

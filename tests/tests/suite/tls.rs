@@ -1,9 +1,8 @@
 //! The API over TLS: a certificate that is renewed, and settings that cannot be.
 
-use crate::command::{Bench, ports};
+use crate::command::{Bench, ports, utf16};
 use crate::kit::{eventually, http};
 use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
-use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -19,9 +18,7 @@ fn certificate() -> CertifiedKey<KeyPair> {
 /// Puts chain and key where the node reads them.
 fn install(bench: &Bench, made: &CertifiedKey<KeyPair>) {
     bench.file("chain.pem", made.cert.pem());
-    bench.file("key.pem", made.signing_key.serialize_pem());
-    let only_mine = std::fs::Permissions::from_mode(0o600);
-    std::fs::set_permissions(bench.path("key.pem"), only_mine).unwrap();
+    bench.secret("key.pem", made.signing_key.serialize_pem());
 }
 
 /// What `/live` answers to a client that trusts this certificate only.
@@ -83,14 +80,23 @@ async fn the_api_speaks_tls_under_the_certificate_of_the_day() {
         .await;
 }
 
+/// O8
+#[tokio::test]
+async fn pem_files_may_have_byte_order_marks_and_indentation() {
+    let (bench, made) = (Bench::new(), certificate());
+    bench.file("chain.pem", format!("\u{feff}{}", made.cert.pem().replace('\n', " \n  ")));
+    bench.secret("key.pem", utf16(&made.signing_key.serialize_pem()));
+    let config = "http.tls_cert = 'chain.pem'\nhttp.tls_key = 'key.pem'";
+    let node = bench.start("--admin 127.0.0.1:0", config).await;
+    live(node.http, made.cert.der()).await.unwrap();
+}
+
 #[test]
 fn wrong_settings_of_tls_are_refused_in_words() {
     let bench = Bench::new();
     install(&bench, &certificate());
     let other = certificate().signing_key.serialize_pem();
-    bench.file("other.pem", &other);
-    let only_mine = std::fs::Permissions::from_mode(0o600);
-    std::fs::set_permissions(bench.path("other.pem"), only_mine).unwrap();
+    bench.secret("other.pem", &other);
     bench.file("open.pem", &other);
     let (port, cluster) = ports();
     let (admin, _) = ports();

@@ -18,6 +18,8 @@ pub(super) type Started = (Arc<NvmeTier>, mpsc::UnboundedReceiver<DiskEvent>);
 
 /// Left free for the indexes and records when other models' folders have filled the disk.
 const RESERVE: u64 = 1 << 30;
+/// The type of tmpfs in statfs(2).
+const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
 const WRITABLE: &str = "make nvme.dir writable for this user (under systemd, also list it in \
     ReadWritePaths= with `systemctl edit dynamo-node`), or set nvme.mib = 0 to turn the tier off";
@@ -47,7 +49,12 @@ pub(super) fn start(
     let [whole, free] = [disk.f_blocks, disk.f_bavail].map(|n| n.saturating_mul(disk.f_frsize));
     let folders = folders_in(dir);
     // All folders count, or filling one would shrink the others at their next start.
-    let limit = settings.mib.bytes(folders.iter().map(|f| used(f)).fold(free, u64::saturating_add));
+    let mut space = folders.iter().map(|f| used(f)).fold(free, u64::saturating_add);
+    // Files on tmpfs count against the memory limit.
+    if rustix::fs::statfs(dir).is_ok_and(|system| system.f_type == TMPFS_MAGIC) {
+        space = space.min(crate::limits::Memory::read().cgroup);
+    }
+    let limit = settings.mib.bytes(space);
     if limit > whole {
         return Err(Fault::new(
             format!(

@@ -1,8 +1,9 @@
 //! Starts the engine that the configuration names.
 
-use crate::config::EngineConfig;
+use crate::config::{Config, EngineConfig};
 use crate::fault::Fault;
 use crate::files;
+use crate::limits::{Wanted, fit_threads};
 use engine::{Embedded, EmbeddedConfig, Engine, MockConfig, MockEngine, Scripts};
 use kernels::Pool;
 use model::Model;
@@ -22,10 +23,19 @@ pub(super) fn storage(config: &EngineConfig, model: &Model) -> StorageNamespace 
     }
 }
 
-/// Bytes of memory that the engine's pool takes.
-pub(super) fn pool_bytes(config: &EngineConfig, storage: &StorageNamespace) -> u64 {
-    let blocks = u64::from(config.kv_tokens.div_ceil(storage.block_tokens.max(1)));
-    if config.is_mock() { 0 } else { blocks.saturating_mul(storage.block_bytes) }
+/// The memory that the engine and the DRAM tier take when they are full.
+pub(super) fn memory(config: &Config, model: &Model, storage: &StorageNamespace) -> Wanted {
+    let (dram, block) = (config.dram.mib.saturating_mul(1 << 20), storage.block_bytes);
+    if config.engine.is_mock() {
+        return Wanted { weights: 0, kv_pool: 0, dram, block };
+    }
+    // Every matrix has one side of the hidden size, and is held as f32.
+    let shape = model.config();
+    let layer = 2 * (shape.heads + shape.kv_heads) * shape.head_dim + 3 * shape.intermediate;
+    let embeddings = shape.vocab * if shape.tie_word_embeddings { 1 } else { 2 };
+    let weights = ((shape.layers * layer + embeddings) * shape.hidden * size_of::<f32>()) as u64;
+    let blocks = u64::from(config.engine.kv_tokens.div_ceil(storage.block_tokens.max(1)));
+    Wanted { weights, kv_pool: blocks.saturating_mul(block), dram, block }
 }
 
 /// What every engine is started with.
@@ -54,7 +64,7 @@ pub(super) fn start(config: &EngineConfig, start: Start) -> Result<Arc<dyn Engin
     }
     let settings = EmbeddedConfig {
         kv_tokens: config.kv_tokens,
-        threads: config.threads,
+        threads: fit_threads(config.threads),
         max_batch: config.max_batch,
         prefill_chunk: config.prefill_chunk,
         ..EmbeddedConfig::new(id, name, epoch)
@@ -83,13 +93,18 @@ fn mock_config(config: &EngineConfig, id: EngineId, name: &str, epoch: Instant) 
 const SCRIPT_MAX: u64 = 256 << 20;
 
 fn read_script(file: &Path, model: &Model) -> Result<Scripts, Fault> {
-    let help = "engine.mock.script names a TOML file with [[answer]] entries, or a .jsonl file";
+    let help = "engine.mock.script names a TOML file with [[answer]] entries, or JSON lines; \
+                a relative path starts at the working folder";
     let fault = |error: &dyn std::fmt::Display| {
         Fault::new(format!("the script {}: {error}", file.display()), help)
     };
     let text = files::read(file, SCRIPT_MAX).map_err(|error| fault(&error))?;
     let text = String::from_utf8_lossy(&text);
-    let lines = file.extension().is_some_and(|extension| extension == "jsonl");
+    if matches!(text, std::borrow::Cow::Owned(_)) {
+        tracing::warn!("{} is not UTF-8, so some characters were replaced", file.display());
+    }
+    // JSON lines begin with an object or a `//` comment; TOML can begin with neither.
+    let lines = text.trim_start().starts_with(['{', '/']);
     let scripts = match lines {
         true => Scripts::from_json_lines(&text, model),
         false => Scripts::from_toml(&text, model),
