@@ -132,6 +132,10 @@ unit_works() {
     find /var/lib/dynamo-node -mindepth 1 -maxdepth 1 ! -name cache -exec rm -r {} +
     dynamo-node start --engine none --data-dir /tmp/first --http 127.0.0.1:8001 --listen 127.0.0.1:7602 >/tmp/first.out &
     eventually grep ^ready /tmp/first.out
+    # O7: a port that stays taken ends in the start limit.
+    restart_with '[http]\nlisten = 8001' ''
+    eventually unit_failed
+    journalctl -u dynamo-node | grep 'the port is in use'
     install -o dynamo-node -m 600 /tmp/first/join-token /etc/dynamo-node.token
     restart_with '' 'ExecStart=\nExecStart=dynamo-node join 127.0.0.1:7602 --token-file /etc/dynamo-node.token --config /etc/dynamo-node.toml'
     eventually logged "^ready.*$(grep -o 'cluster=.*' /tmp/first.out)"
