@@ -111,6 +111,7 @@ impl Run {
             prompt: prompt.tokens.clone(),
             resumed,
             sampling: prompt.sampling,
+            controls: prompt.controls.clone(),
             limits: prompt.limits.clone(),
             constraint: prompt.constraint.clone(),
             priority: prompt.hints.priority,

@@ -7,6 +7,7 @@
 
 use engine::{Embedded, EmbeddedConfig, Engine, Job, storage_namespace};
 use protocol::block::{Generation, SlotId, SlotRef};
+use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::id::{EngineId, NodeId, RequestId};
 use protocol::op::{Grant, LeaseId};
@@ -34,6 +35,7 @@ fn submit(engine: &Embedded, first_slot: u32, prompt: usize, answer: u32) -> Rec
         prompt: (0..prompt as u32).map(|i| Token(i * 7 % 1000 + 3)).collect::<Vec<_>>().into(),
         resumed: 0,
         sampling: Sampling::GREEDY,
+        controls: Controls::default(),
         limits: Limits { max_tokens: answer, stop_tokens: vec![] },
         constraint: None,
         priority: 0,

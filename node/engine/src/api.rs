@@ -1,6 +1,7 @@
 //! What every engine offers.
 
 use protocol::constraint::Constraint;
+use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::id::{NodeId, RequestId};
 use protocol::op::{EngineOp, EngineSpec, Grant};
@@ -62,6 +63,8 @@ pub struct Job {
     pub resumed: u32,
     /// How to choose tokens.
     pub sampling: Sampling,
+    /// Penalties, logit bias, log probabilities and LoRA.
+    pub controls: Controls,
     /// When to stop.
     pub limits: Limits,
     /// What the answer must look like; the last `resumed` tokens of the prompt are its beginning.

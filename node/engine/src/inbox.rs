@@ -83,6 +83,9 @@ impl Inbox {
 
     /// Adds a job, or says why not: too many wait, or the engine whose `pulse` it is has gone.
     pub(crate) fn offer(&self, job: Box<Job>, pulse: &Pulse) -> Result<(), Refusal> {
+        if let Some(lora) = &job.controls.lora {
+            return Err(Refusal::Failed(format!("it has no LoRA adapter {lora:?}")));
+        }
         self.submit(job).map_err(|(_job, full)| match full {
             true => Refusal::Busy { retry_after: RETRY_AFTER },
             false => pulse.died().map_or(Refusal::Gone, Refusal::Failed),

@@ -17,6 +17,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)]
 
 mod api;
+mod controls;
 mod decoder;
 mod early;
 mod embedded;

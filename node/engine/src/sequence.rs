@@ -4,6 +4,7 @@
 mod tests;
 
 use crate::api::Job;
+use crate::controls::Adjuster;
 use crate::guided::{Guided, Helpers, Next};
 use crate::outlet::Outlet;
 use crate::pool::BLOCK;
@@ -68,6 +69,7 @@ pub(crate) struct Sequence {
     pub(crate) request: RequestId,
     pub(crate) lease: LeaseId,
     pub(crate) sampling: Sampling,
+    pub(crate) adjuster: Adjuster,
     pub(crate) limits: Limits,
     pub(crate) priority: i32,
     pub(crate) arrived: Instant,
@@ -124,10 +126,12 @@ impl Sequence {
         }
         whole.iter_mut().take(ready as usize).for_each(|origin| *origin = Origin::Ready);
         let answer = (job.limits.max_tokens as usize).max(1);
+        let (asked, answered) = job.prompt.split_at(prompt.saturating_sub(job.resumed as usize));
         Self {
             request: job.request,
             lease,
             sampling: job.sampling,
+            adjuster: Adjuster::new(job.controls, asked, answered),
             limits: job.limits,
             priority: job.priority,
             arrived: job.arrived,
@@ -319,6 +323,7 @@ impl Sequence {
     /// Adds a generated token; whether its grammar allows nothing after it.
     pub(crate) fn push(&mut self, token: Token) -> bool {
         self.tokens.push(token);
+        self.adjuster.push(token);
         self.guided.as_ref().is_some_and(|guided| guided.accept(token))
     }
 

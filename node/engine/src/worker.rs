@@ -21,6 +21,7 @@ use choice::{Choice, End, choice, stopped};
 use kernels::Pool;
 use load::Reporter;
 use protocol::block::SlotRef;
+use protocol::controls::Logprobs;
 use protocol::hash::Token;
 use protocol::op::{EngineEvent, EngineOp, OpId};
 use protocol::prompt::{Finish, FinishReason, Refusal, Started, StreamItem};
@@ -289,12 +290,21 @@ impl Worker {
     }
 
     /// Hands a new token to the sequence and its reader; tells whether that was the last.
-    fn deliver(&mut self, index: usize, token: Token, now: Instant) -> Option<End> {
+    fn deliver(
+        &mut self,
+        index: usize,
+        token: Token,
+        logprobs: Option<Logprobs>,
+        now: Instant,
+    ) -> Option<End> {
         let sequence = self.started(index, now)?;
         if sequence.limits.stop_tokens.contains(&token) {
             return Some(Ok((FinishReason::Stop(token), 1)));
         }
         let over = sequence.push(token);
+        if let Some(logprobs) = logprobs {
+            sequence.outlet.send(StreamItem::Logprobs(vec![logprobs]));
+        }
         sequence.outlet.send(StreamItem::Tokens(vec![token]));
         if over {
             return Some(Ok(stopped(sequence)));

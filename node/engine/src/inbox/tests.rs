@@ -1,4 +1,5 @@
 use super::*;
+use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::id::{NodeId, RequestId};
 use protocol::op::{Grant, LeaseId};
@@ -12,6 +13,7 @@ fn job() -> Box<Job> {
         prompt: vec![Token(1)].into(),
         resumed: 0,
         sampling: Sampling::GREEDY,
+        controls: Controls::default(),
         limits: Limits { max_tokens: 1, stop_tokens: vec![] },
         constraint: None,
         priority: 0,

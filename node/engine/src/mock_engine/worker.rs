@@ -7,6 +7,7 @@ use crate::outlet::Outlet;
 use crate::worker::{Pulse, message};
 use kernels::Pool;
 use mock::{In, Out};
+use protocol::controls::Logprobs;
 use protocol::machine::Machine;
 use protocol::op::{EngineEvent, LeaseId};
 use protocol::prompt::{Refusal, StreamItem};
@@ -29,6 +30,7 @@ struct Stream {
     gone: bool,
     /// It counts among the jobs that wait.
     waits: bool,
+    logprobs: Option<u8>,
     _guard: Box<dyn Send>,
 }
 
@@ -129,6 +131,7 @@ impl Worker {
             blocked: false,
             gone: false,
             waits: true,
+            logprobs: job.controls.logprobs,
             _guard: job.guard,
         };
         self.streams.insert(job.grant.lease, stream);
@@ -216,6 +219,12 @@ impl Worker {
     fn send(&mut self, lease: LeaseId, item: StreamItem, answers: &mut VecDeque<In>) {
         self.job_left(lease);
         let Some(stream) = self.streams.get_mut(&lease) else { return };
+        if let (StreamItem::Tokens(tokens), Some(wanted)) = (&item, stream.logprobs) {
+            // The mock has no alternatives, so each of its tokens is certain.
+            let certain =
+                |token| Logprobs { chosen: 0.0, top: vec![(token, 0.0); wanted.min(1).into()] };
+            stream.outlet.send(StreamItem::Logprobs(tokens.iter().copied().map(certain).collect()));
+        }
         stream.outlet.send(item);
         if !stream.outlet.is_clear() && !stream.blocked {
             stream.blocked = true;

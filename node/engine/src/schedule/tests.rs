@@ -1,6 +1,7 @@
 use super::*;
 use crate::api::Job;
 use protocol::block::{Generation, SlotId, SlotRef};
+use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::id::{NodeId, RequestId};
 use protocol::op::{Arriving, ArrivingFrom, Grant};
@@ -37,6 +38,7 @@ fn sequence(given: &Given, epoch: Instant) -> Sequence {
         prompt: vec![Token(1); given.prompt].into(),
         resumed: 0,
         sampling: Sampling::GREEDY,
+        controls: Controls::default(),
         limits: Limits { max_tokens: 100, stop_tokens: vec![] },
         constraint: None,
         priority: given.priority,

@@ -1,5 +1,6 @@
 use super::*;
 use protocol::block::{Generation, SlotId};
+use protocol::controls::Controls;
 use protocol::prompt::StreamItem;
 use protocol::time::Time;
 use tokio::sync::mpsc::{Receiver, channel};
@@ -34,6 +35,7 @@ fn sequence(given: Given, epoch: Instant) -> (Sequence, Receiver<StreamItem>) {
         prompt: (0..given.prompt as u32).map(Token).collect::<Vec<_>>().into(),
         resumed: 0,
         sampling: Sampling::GREEDY,
+        controls: Controls::default(),
         limits: Limits { max_tokens: given.max_tokens, stop_tokens: vec![] },
         constraint: None,
         priority: 0,

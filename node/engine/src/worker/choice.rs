@@ -4,6 +4,7 @@ use super::Worker;
 use crate::guided::Next;
 use crate::sampler;
 use crate::sequence::Sequence;
+use protocol::controls::Logprobs;
 use protocol::hash::Token;
 use protocol::prompt::{FinishReason, Refusal, StreamItem};
 use std::time::Instant;
@@ -12,7 +13,7 @@ use std::time::Instant;
 pub(super) enum Choice {
     /// Nothing now.
     None,
-    Token(Token),
+    Token(Token, Option<Logprobs>),
     /// The answer is whole.
     End,
     /// In words.
@@ -34,8 +35,10 @@ pub(super) fn choice(sequence: &mut Sequence, logits: &[f32]) -> Choice {
 
 fn choose(sequence: &Sequence, logits: &[f32], next: Option<Next>) -> Choice {
     let (sampling, position) = (&sequence.sampling, sequence.len());
+    let chosen = |token| Choice::Token(token, sequence.adjuster.logprobs(logits, token));
+    let logits = &sequence.adjuster.adjust(logits);
     let mask = match next {
-        None => return Choice::Token(sampler::choose(logits, sampling, position)),
+        None => return chosen(sampler::choose(logits, sampling, position)),
         Some(Next::Later) => return Choice::None,
         Some(Next::Fail(error)) => return Choice::Fail(error.to_string()),
         Some(Next::Choose(mask)) if mask.must_end() => return Choice::End,
@@ -43,7 +46,7 @@ fn choose(sequence: &Sequence, logits: &[f32], next: Option<Next>) -> Choice {
     };
     let ends = &sequence.limits.stop_tokens;
     match sampler::choose_within(logits, &mask, ends, sampling, position) {
-        Some(token) => Choice::Token(token),
+        Some(token) => chosen(token),
         // Only an end was left, and the request knows none.
         None if mask.may_end() => Choice::End,
         None => Choice::Fail("the output grammar allows no next token".into()),
@@ -73,7 +76,7 @@ impl Worker {
         for (index, choice) in choices {
             let end = match choice {
                 Choice::None => None,
-                Choice::Token(token) => self.deliver(index, token, now),
+                Choice::Token(token, logprobs) => self.deliver(index, token, logprobs, now),
                 Choice::End => self.conclude(index, now),
                 Choice::Fail(error) => Some(Err(Refusal::Failed(error))),
             };

@@ -5,6 +5,7 @@ use kernels::Pool;
 use model::Model;
 use protocol::block::{ContentDigest, Generation, SlotId, SlotRef};
 use protocol::constraint::Constraint;
+use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::id::{EngineId, NodeId, RequestId};
 use protocol::op::{Arriving, Copied, EngineEvent, EngineOp, Grant, LeaseId, OpId};
@@ -257,6 +258,7 @@ impl House {
             ready: 0,
             arriving: vec![],
             sampling: Sampling::GREEDY,
+            controls: Controls::default(),
             limits: Limits { max_tokens, stop_tokens: vec![] },
             constraint: None,
             priority: 0,
@@ -279,6 +281,7 @@ pub(crate) struct Ask<'a> {
     pub(crate) ready: u32,
     pub(crate) arriving: Vec<Arriving>,
     pub(crate) sampling: Sampling,
+    pub(crate) controls: Controls,
     pub(crate) limits: Limits,
     pub(crate) constraint: Option<Constraint>,
     pub(crate) priority: i32,
@@ -322,6 +325,7 @@ impl Ask<'_> {
             prompt: self.prompt.into(),
             resumed: self.resumed,
             sampling: self.sampling,
+            controls: self.controls,
             limits: self.limits,
             constraint: self.constraint,
             priority: self.priority,

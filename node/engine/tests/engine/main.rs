@@ -6,6 +6,7 @@
 
 mod blocks;
 mod constraints;
+mod controls;
 mod ends;
 mod house;
 mod limits;
