@@ -63,6 +63,11 @@ impl Clock {
 
     /// Seconds since the Unix epoch.
     pub(crate) fn unix() -> UnixTime {
-        UnixTime(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs()))
+        UnixTime(Self::unix_ms() / 1000)
+    }
+
+    /// Milliseconds since the Unix epoch.
+    pub(crate) fn unix_ms() -> u64 {
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
     }
 }

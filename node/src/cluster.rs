@@ -28,6 +28,12 @@ impl Cluster for View {
         self.0.readiness()
     }
 
+    fn isolation(&self) -> Option<String> {
+        // Without addresses: `/health` needs no key.
+        let text = "this node reaches no other member; `dynamo-node status` says why";
+        self.0.reach().alone.then(|| text.into())
+    }
+
     fn routing_key(
         &self,
         served: &ServedModel,

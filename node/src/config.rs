@@ -102,6 +102,8 @@ pub(crate) struct GossipConfig {
     pub(crate) suspect_ms: u64,
     /// Silence until a member is dead.
     pub(crate) dead_ms: u64,
+    /// Seconds for which all members must speak a newer wire version before the site's level rises.
+    pub(crate) level_after_s: u32,
     /// Between batches of block events.
     pub(crate) batch_ms: u64,
 }
@@ -204,7 +206,13 @@ impl Default for ClusterConfig {
 
 impl Default for GossipConfig {
     fn default() -> Self {
-        Self { heartbeat_ms: 500, suspect_ms: 2000, dead_ms: 4000, batch_ms: 50 }
+        Self {
+            heartbeat_ms: 500,
+            suspect_ms: 2000,
+            dead_ms: 4000,
+            level_after_s: 600,
+            batch_ms: 50,
+        }
     }
 }
 

@@ -109,6 +109,12 @@ impl transfer::Host for NodeHost {
         })
     }
 
+    fn rejoin(&self, cert: MemberCert) {
+        if let Some(node) = self.node() {
+            node.board.send(Input::Gossip(gossip::In::Admitted(cert)));
+        }
+    }
+
     fn serve(
         &self,
         from: NodeId,

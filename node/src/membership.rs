@@ -4,7 +4,7 @@ use crate::clock::Clock;
 use protocol::event::Contact;
 use protocol::id::{ClusterId, NodeId};
 use protocol::sign::Keypair;
-use protocol::trust::{CERT_SECONDS, LABEL_ISSUER, MemberCert, UnixTime, cluster_of};
+use protocol::trust::{LABEL_ISSUER, MemberCert, UnixTime, cluster_of};
 use protocol::wire::join::Admission;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -79,11 +79,8 @@ impl Membership {
 
     /// Renews the own certificate when half of its life is over and this member may.
     pub(crate) fn renew(&mut self, now: UnixTime) -> bool {
-        let half = self.cert.issued.0.saturating_add(CERT_SECONDS / 2);
-        let Some(issuing) = self.issuing().filter(|_| now.0 >= half) else { return false };
-        let labels = self.cert.labels.clone();
-        self.cert = MemberCert::issue(&issuing, self.cluster(), self.cert.node, labels, now);
-        true
+        let renewed = self.issuing().and_then(|issuing| self.cert.renewed(&issuing, now));
+        renewed.map(|cert| self.cert = cert).is_some()
     }
 }
 

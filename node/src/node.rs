@@ -20,7 +20,7 @@ use protocol::trust::{JoinToken, LABEL_ISSUER, TokenFields, UnixTime};
 use protocol::wire::join::JoinRefusal;
 use router::{IndexReader, Loads, Policy, Query};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use tiers::Records;
@@ -60,6 +60,15 @@ pub(crate) struct Placement {
     pub(crate) policy: Policy,
 }
 
+/// Which members this node cannot reach.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct Reach {
+    /// The cluster has other members, and none is connected.
+    pub(crate) alone: bool,
+    /// What was tried and what came of it, for operators.
+    pub(crate) warnings: Vec<String>,
+}
+
 /// Everything that a node's tasks share.
 pub(crate) struct Node {
     pub(crate) config: Config,
@@ -92,6 +101,9 @@ pub(crate) struct Node {
     pub(crate) membership: RwLock<Membership>,
     pub(crate) contact: RwLock<Contact>,
     pub(crate) views: RwLock<BTreeMap<NodeId, MemberView>>,
+    /// The site's level, once it is on disk.
+    pub(crate) level: AtomicU16,
+    pub(crate) reach: RwLock<Reach>,
     pub(crate) transfer: Arc<transfer::Transfer>,
     pub(crate) admin_key: Zeroizing<String>,
     pub(crate) draining: AtomicBool,
@@ -116,6 +128,16 @@ impl Node {
     /// Where this node can be reached.
     pub(crate) fn contact(&self) -> Contact {
         read(&self.contact).clone()
+    }
+
+    /// Which members it cannot reach.
+    pub(crate) fn reach(&self) -> Reach {
+        read(&self.reach).clone()
+    }
+
+    /// A member's state; `None` if gossip does not know it.
+    pub(crate) fn state_of(&self, node: &NodeId) -> Option<MemberState> {
+        read(&self.views).get(node).map(|view| view.state)
     }
 
     /// Compares in constant time.
@@ -196,7 +218,7 @@ impl Node {
 
     /// Whether a node is alive as gossip sees it.
     pub(crate) fn is_alive(&self, node: &NodeId) -> bool {
-        read(&self.views).get(node).is_some_and(|view| view.state == MemberState::Alive)
+        self.state_of(node) == Some(MemberState::Alive)
     }
 
     /// Chooses where a prompt runs; `avoid` are nodes that failed it.

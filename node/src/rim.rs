@@ -54,8 +54,8 @@ pub(crate) enum Command {
     Allow(NodeId),
     /// Where a member may be reached; dialled until connected.
     Contact(NodeId, Contact),
-    /// Dial an address of which only the user says that a member is there.
-    Dial(SocketAddr),
+    /// The addresses of the peer that the user named.
+    Dial(Vec<SocketAddr>),
     /// Close the connections to a member; it may come back.
     Hangup(NodeId),
     /// Let a node in no longer, and stop dialling it.
@@ -199,13 +199,11 @@ pub(crate) fn start(
     let topic = IdentTopic::new(format!("dynamo-node/1/{site}"));
     swarm.behaviour_mut().topic.subscribe(&topic).map_err(internal)?;
     swarm.listen_on(multiaddr(listen)).map_err(|error| {
-        // The outer error's text leaves the cause out.
-        let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-        Fault::new(
-            format!("cannot listen on {listen} (TCP): {cause}"),
-            "is another dynamo-node running there? a node uses its port and the next one; \
-             choose another with --listen",
-        )
+        // libp2p hides the kind of error, so ask the system again.
+        let cause = std::net::TcpListener::bind(listen)
+            .err()
+            .unwrap_or_else(|| std::io::Error::other(error.source().unwrap_or(&error).to_string()));
+        crate::bind::fault(crate::bind::Listener::ClusterTcp, listen, &cause)
     })?;
     let rim = Rim {
         swarm,
@@ -243,6 +241,9 @@ impl Rim {
 
     fn obey(&mut self, command: Command) {
         match command {
+            Command::Direct(to, frame) if matches!(*frame, Direct::Echo(_)) => {
+                self.send_on_all(&to, &frame);
+            }
             Command::Direct(to, frame) => self.enqueue(to, *frame),
             Command::Publish(message) => {
                 let Ok(bytes) = protocol::wire::encode(&message) else { return };
@@ -265,7 +266,7 @@ impl Rim {
                 self.redial();
             }
             Command::Contact(..) => {}
-            Command::Dial(address) => self.hints.push(address),
+            Command::Dial(addresses) => self.hints = addresses,
             Command::Hangup(node) => {
                 if let Some(peer) = peer_id(&node) {
                     let _ = self.swarm.disconnect_peer_id(peer);
@@ -279,6 +280,14 @@ impl Rim {
                 }
                 self.swarm.behaviour_mut().allowed.disallow_peer(peer);
             }
+        }
+    }
+
+    /// Reaches every process with this identity: consecutive requests take its connections in turn.
+    fn send_on_all(&mut self, to: &NodeId, frame: &Direct) {
+        let (Some(peer), Some(id)) = (self.peers.get(to), peer_id(to)) else { return };
+        for _ in 0..peer.connections {
+            self.swarm.behaviour_mut().direct.send_request(&id, vec![frame.clone()]);
         }
     }
 

@@ -52,13 +52,17 @@ async fn find_place(node: &Arc<Node>, mut prompt: Prompt, want: Want) -> Result<
     let mut avoid = want.target.map_or_else(Vec::new, |target| node.all_but(&target));
     let mut bounced = None;
     let mut last = None;
+    let needed = prompt.controls.version();
+    let loads = &node.placement.loads;
+    let place = |prompt: &Prompt, avoid: &[NodeId]| node.place(prompt, avoid);
     for _ in 0..TRIES {
-        let placed = match choose(node, &prompt, &avoid, bounced) {
+        let placed = match router::place_with_fallbacks(loads, &mut prompt, &avoid, bounced, place)
+        {
             Ok(placed) => placed,
             // What an earlier place said is more telling than that no other is left.
             Err(refusal) => return Err(last.unwrap_or(refusal)),
         };
-        let flight = node.placement.loads.placed(&placed, &prompt.prefix, node.clock.now());
+        let flight = loads.placed(&placed, &prompt.prefix, node.clock.now());
         let target = placed.plan.prefill.node;
         // The prompt of a long session is large: it is lent, not copied.
         let request = ServeRequest { prompt, placed, bounced: bounced.is_some() };
@@ -76,7 +80,7 @@ async fn find_place(node: &Arc<Node>, mut prompt: Prompt, want: Want) -> Result<
                     serving_node: target.to_string(),
                     outcome: placed.outcome.clone(),
                     placed,
-                    without_controls: false,
+                    without_controls: request.prompt.controls.version() < needed,
                 });
             }
             Err(setback) => setback,
@@ -100,18 +104,6 @@ async fn find_place(node: &Arc<Node>, mut prompt: Prompt, want: Want) -> Result<
         Tally::count(&node.tally.replaced);
     }
     Err(last.unwrap_or(Refusal::NoTarget { model: prompt.model }))
-}
-
-/// Places the prompt; the node that bounced it is the last resort.
-fn choose(
-    node: &Node,
-    prompt: &Prompt,
-    avoid: &[NodeId],
-    bounced: Option<NodeId>,
-) -> Result<Placed, Refusal> {
-    let Some(busy) = bounced else { return node.place(prompt, avoid) };
-    let wider: Vec<NodeId> = avoid.iter().copied().chain([busy]).collect();
-    node.place(prompt, &wider).or_else(|_| node.place(prompt, avoid))
 }
 
 /// The first item decides: until it has come, the request can go elsewhere.

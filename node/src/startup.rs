@@ -20,8 +20,10 @@ use std::sync::Arc;
 use tiers::{Identity, Records};
 
 mod compose;
+mod duplicate;
 mod example;
 mod peer;
+mod reconnect;
 
 /// How long the first token of a cluster is valid, and how many nodes it admits per member.
 const FIRST_TOKEN_SECONDS: u64 = 30 * 24 * 3600;
@@ -69,6 +71,10 @@ pub(crate) struct Home {
     incarnation: Incarnation,
     records: Arc<Records>,
     membership: Option<Membership>,
+    /// The site's level as it was last saved.
+    level: u16,
+    /// The argument of `join`.
+    peer: Option<String>,
 }
 
 impl Home {
@@ -86,14 +92,28 @@ impl Home {
             let is_full = error.to_string().contains("No space left");
             Fault::new(error, if is_full { full } else { help })
         })?;
+        let level = get(&records, "cluster", b"level")?.unwrap_or(VERSION_MIN);
+        if level > VERSION {
+            return Err(Fault::new(
+                format!(
+                    "{} is at level {level}, and this release supports up to {VERSION}",
+                    dir.display()
+                ),
+                "install the newer release again; going back works only until the level has risen",
+            ));
+        }
         let identity =
             Identity::load_or_create(dir, args.new_identity, move || seed).map_err(|error| {
                 Fault::new(error, "restore node.key and its permissions, or give the folder a new identity with --new-identity")
             })?;
         if args.new_identity {
             records.delete("cluster", b"self").map_err(record_fault)?;
+            for member in records.keys("member").map_err(record_fault)? {
+                records.delete("member", &member).map_err(record_fault)?;
+            }
         }
-        let nonce = u64::from_le_bytes(entropy::<8>()?);
+        duplicate::check(dir, args.new_identity)?;
+        let nonce = Incarnation::nonce_at(Clock::unix_ms(), u64::from_le_bytes(entropy()?));
         let incarnation = records.next_incarnation(nonce).map_err(record_fault)?;
         let membership: Option<Membership> = get(&records, "cluster", b"self")?;
         let keypair = Keypair::from_seed(identity.seed());
@@ -103,7 +123,15 @@ impl Home {
                 "bring the original node.key back, or start with --new-identity and join again",
             ));
         }
-        Ok(Self { config, keypair, incarnation, records: Arc::new(records), membership })
+        Ok(Self {
+            config,
+            keypair,
+            incarnation,
+            records: Arc::new(records),
+            membership,
+            level,
+            peer: None,
+        })
     }
 
     fn node(&self) -> NodeId {
@@ -201,11 +229,18 @@ fn token_is_stale(file: &Path, membership: &Membership) -> bool {
 
 /// `dynamo-node join`: asks a member to be admitted, or goes on as a member.
 pub(crate) async fn join(args: &JoinArgs) -> Result<(), Fault> {
-    let home = Home::open(&args.node)?;
-    let addresses = peer::resolve(&args.peer).await?;
-    let now = Clock::unix();
-    let membership = match &home.membership {
-        Some(known) if now <= known.cert.expires => {
+    let home = Home { peer: Some(args.peer.clone()), ..Home::open(&args.node)? };
+    // An issuer renews its own certificate.
+    let valid =
+        |known: &&Membership| Clock::unix() <= known.cert.expires || known.issuing().is_some();
+    let known = home.membership.as_ref().filter(valid);
+    let addresses = match peer::resolve(&args.peer).await {
+        // A member knows other members, and looks the name up again while it is alone.
+        Err(fault) if known.is_some() && fault.code() == 1 => Vec::new(),
+        resolved => resolved?,
+    };
+    let membership = match known {
+        Some(known) => {
             let token = args.token_file.as_ref().map(|_| peer::token(args)).transpose()?;
             if token.is_some_and(|token| token.fields.issuer != known.issuer) {
                 return Err(Fault::new(
@@ -216,7 +251,13 @@ pub(crate) async fn join(args: &JoinArgs) -> Result<(), Fault> {
             tracing::info!(cluster = %known.cluster(), "already a member; no token is needed");
             known.clone()
         }
-        _ => {
+        None => {
+            if let Some(expired) = &home.membership {
+                let ago = Clock::unix().apart(expired.cert.expires);
+                tracing::warn!(
+                    "this node's certificate expired {ago} ago by this machine's clock, so it needs a token"
+                );
+            }
             let membership = admission(&home, args, &addresses).await?;
             home.save(&membership)?;
             membership
@@ -234,8 +275,11 @@ async fn admission(
     let token = peer::token(args)?;
     if token.fields.expires < Clock::unix() {
         return Err(Fault::new(
-            "the join token has expired",
-            "make a new one on a member: dynamo-node token --out FILE",
+            format!(
+                "the join token has expired, {} ago by this machine's clock",
+                Clock::unix().apart(token.fields.expires)
+            ),
+            "check the clock, or make a new one on a member: dynamo-node token --out FILE",
         ));
     }
     let mut last = None;
@@ -256,8 +300,11 @@ async fn admission(
     let (address, error) = last.ok_or_else(|| {
         Fault::usage(format!("{:?} names no address", args.peer), "give a member's host:port")
     })?;
-    Err(Fault::new(
-        format!("could not join through {address}: {error}"),
-        "check the address and the token; `dynamo-node status` on the member shows whether it runs",
-    ))
+    let help = match error {
+        transfer::JoinError::Clocks { .. } => "set both clocks right, for example with NTP",
+        _ => {
+            "check the token and the address (the cluster port, not the HTTP port); `dynamo-node status` on the member shows whether it runs"
+        }
+    };
+    Err(Fault::new(format!("could not join through {address}: {error}"), help))
 }

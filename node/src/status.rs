@@ -5,7 +5,9 @@ use crate::node::Node;
 use kvstore::Store;
 use protocol::block::Tier;
 use protocol::event::{MemberState, MemberView};
+use protocol::wire::handshake::{VERSION, VERSION_MIN};
 use serde_json::{Value, json};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tiers::nvme::{IoMode, NvmeState, NvmeStatus};
@@ -98,6 +100,8 @@ fn member(view: &MemberView, paths: &[PathStats]) -> Value {
         "id": view.node.to_string(),
         "state": state(view.state),
         "http": view.contact.http,
+        "address": view.contact.cluster.first(),
+        "wire": view.version,
         "site": view.contact.site,
         "incarnation": view.incarnation.counter,
         "path": to.map(path),
@@ -147,10 +151,14 @@ impl Node {
             views.values().map(|view| member(view, &paths)).collect()
         };
         let index = self.placement.index.stats();
+        let (reach, level) = (self.reach(), self.level.load(Ordering::Relaxed));
         let disk = disk(self).await;
         json!({
             "cluster": self.membership().cluster().to_string(),
             "self": self.id.to_string(),
+            "alone": reach.alone,
+            "warnings": reach.warnings,
+            "wire": { "version": VERSION, "min": VERSION_MIN, "level": level },
             "nodes": nodes,
             "nvme": disk.as_ref().map(nvme),
             "records": records(self).await.map(|(held, _)| crate::state::told(&held)),

@@ -22,8 +22,12 @@ pub(crate) enum News {
     Disallow(protocol::id::NodeId),
     /// A member's state, place or load.
     Member(Box<protocol::event::MemberView>),
-    /// Another process lives under this identity.
-    Twin(protocol::id::Incarnation),
+    /// Another process runs under this identity, there.
+    Twin(protocol::id::Incarnation, protocol::event::Contact),
+    /// This node's renewed certificate.
+    Renewed(Box<protocol::trust::MemberCert>),
+    /// The site's level rose.
+    Level(u16),
     /// This identity has lived beyond this counter.
     JumpPast(u64),
 }
@@ -244,7 +248,11 @@ impl Switchboard {
                 tracing::warn!(peer = %node.short(), %reason, "refused a peer");
             }
             Delivery::Member(view) => drop(self.news.send(News::Member(view))),
-            Delivery::Twin { theirs, .. } => drop(self.news.send(News::Twin(theirs))),
+            Delivery::Twin { theirs, contact, .. } => {
+                let _ = self.news.send(News::Twin(theirs, contact));
+            }
+            Delivery::Renewed(cert) => drop(self.news.send(News::Renewed(Box::new(cert)))),
+            Delivery::Level(level) => drop(self.news.send(News::Level(level))),
             Delivery::JumpPast(counter) => drop(self.news.send(News::JumpPast(counter))),
             Delivery::Engine(id, op) => {
                 if let Some(engine) = self.engine(id) {

@@ -26,6 +26,13 @@ pub struct Controls {
     pub lora: Option<String>,
 }
 
+impl Controls {
+    /// The oldest wire version that can carry them.
+    pub fn version(&self) -> u16 {
+        if *self == Self::default() { 5 } else { 6 }
+    }
+}
+
 /// Natural logarithms of the model's probabilities at one position, before penalties, bias,
 /// constraints and temperature.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]

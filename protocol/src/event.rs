@@ -382,6 +382,8 @@ pub struct MemberView {
     pub incarnation: Incarnation,
     /// How it is.
     pub state: MemberState,
+    /// The wire version agreed with this incarnation; `None` before its `Hello`.
+    pub version: Option<u16>,
     /// Where.
     pub contact: Contact,
     /// Its last heartbeat's engines.

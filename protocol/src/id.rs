@@ -77,15 +77,27 @@ impl fmt::Debug for ClusterId {
 }
 
 /// One life of a node: a durable counter that grows with every boot, and a nonce drawn at boot.
-/// A higher counter is a newer life; equal counters with unequal nonces are identity twins.
+/// Members take the greatest incarnation of a node for its current one.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default,
 )]
 pub struct Incarnation {
     /// Boot counter, from 1; durable.
     pub counter: u64,
-    /// Random at boot; tells two processes with one identity apart.
+    /// Tells two processes with one identity apart; see [`Self::nonce_at`].
     pub nonce: u64,
+}
+
+impl Incarnation {
+    /// The nonce of a process that starts at `unix_ms`. An earlier start gives a greater one.
+    pub fn nonce_at(unix_ms: u64, random: u64) -> u64 {
+        !((unix_ms << 22) | (random >> 42))
+    }
+
+    /// Of two running processes with one identity, the one that started first keeps it.
+    pub fn started_before(self, other: Self) -> bool {
+        self.nonce > other.nonce
+    }
 }
 
 /// An engine of one node, numbered from 0 in the order of its configuration.

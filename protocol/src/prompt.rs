@@ -37,7 +37,6 @@ pub struct Prompt {
     /// What the agent tells about itself. Hints never change tokens.
     pub hints: Hints,
     /// Penalties, logit bias, log probabilities and LoRA.
-    #[serde(skip)]
     pub controls: Controls,
 }
 

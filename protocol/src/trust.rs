@@ -12,6 +12,17 @@ use zeroize::Zeroizing;
 )]
 pub struct UnixTime(pub u64);
 
+impl UnixTime {
+    /// The time between the two, rounded, such as "8 days".
+    pub fn apart(self, other: Self) -> String {
+        let seconds = self.0.abs_diff(other.0);
+        let units = [(86_400, "days"), (3600, "hours"), (60, "minutes")];
+        let (unit, name) =
+            units.into_iter().find(|(unit, _)| seconds >= 2 * unit).unwrap_or((1, "s"));
+        format!("{} {name}", seconds.saturating_add(unit / 2) / unit)
+    }
+}
+
 /// How long a membership certificate is valid: 7 days, renewed at half-life.
 pub const CERT_SECONDS: u64 = 7 * 24 * 3600;
 
@@ -195,9 +206,20 @@ impl MemberCert {
 
     /// Whether `issuer` admitted this member to `cluster` and the certificate has not run out.
     pub fn is_valid(&self, issuer: &NodeId, cluster: ClusterId, now: UnixTime) -> bool {
-        self.cluster == cluster
-            && now <= self.expires
-            && self.signature.verify(issuer, &self.signed_bytes())
+        now <= self.expires && self.is_genuine(issuer, cluster)
+    }
+
+    /// Whether `issuer` admitted this member to `cluster` at any time.
+    pub fn is_genuine(&self, issuer: &NodeId, cluster: ClusterId) -> bool {
+        self.cluster == cluster && self.signature.verify(issuer, &self.signed_bytes())
+    }
+
+    /// Its successor, once half of its life is over.
+    pub fn renewed(&self, issuing: &Keypair, now: UnixTime) -> Option<Self> {
+        // Rounded, so that issuers who renew at the same time make the same certificate.
+        let issued = UnixTime(now.0 / 600 * 600);
+        (now.0 >= self.issued.0.saturating_add(CERT_SECONDS / 2))
+            .then(|| Self::issue(issuing, self.cluster, self.node, self.labels.clone(), issued))
     }
 }
 

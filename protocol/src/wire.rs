@@ -12,6 +12,7 @@ pub mod join;
 pub(crate) mod packed;
 pub mod serve;
 pub mod state;
+mod v5;
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -33,6 +34,9 @@ pub enum WireError {
     /// The value cannot be encoded.
     #[error("value cannot be encoded: {0}")]
     Encode(String),
+    /// The value has no form in the version that was agreed with the peer.
+    #[error("the peer speaks wire version {0}, which cannot carry this request")]
+    TooNew(u16),
 }
 
 fn config() -> impl bincode::config::Config {

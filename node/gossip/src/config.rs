@@ -5,6 +5,7 @@ use protocol::id::{ClusterId, Incarnation, NodeId};
 use protocol::sign::Keypair;
 use protocol::time::Span;
 use protocol::trust::MemberCert;
+use protocol::wire::handshake::{VERSION, VERSION_MIN};
 
 /// Most members known at once, this node excluded.
 pub const MEMBERS_MAX: usize = 1024;
@@ -51,6 +52,14 @@ pub struct Config {
     pub issuer: NodeId,
     /// This node's right to belong.
     pub cert: MemberCert,
+    /// The issuing key, if this node has it: then it renews the certificates of all living members.
+    pub issuing: Option<Keypair>,
+    /// Newest wire version spoken. Only simulations of older releases change it.
+    pub version: u16,
+    /// The site's level as it was last saved (see [`crate::Out::Level`]).
+    pub level: u16,
+    /// How long all living members must speak a newer version before the level rises (10 min).
+    pub level_after: Span,
     /// Where this node can be reached.
     pub contact: Contact,
     /// Longest wait of a change before it is sent (50 ms; sensible 50–100 ms).
@@ -95,6 +104,10 @@ impl Config {
             cluster: cert.cluster,
             issuer,
             cert,
+            issuing: None,
+            version: VERSION,
+            level: VERSION_MIN,
+            level_after: Span::secs(600),
             contact,
             batch_every: Span::millis(50),
             heartbeat_every: Span::millis(500),

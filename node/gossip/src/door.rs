@@ -43,7 +43,7 @@ pub enum In {
         /// What it says.
         frame: Published,
     },
-    /// This node admitted a member, or renewed its own certificate: the others must know.
+    /// This node admitted a member: the others must know.
     Admitted(MemberCert),
     /// A member known from elsewhere (the join answer, the disk), and where it was.
     Known {
@@ -136,6 +136,11 @@ pub enum Out {
     Member(Box<MemberView>),
     /// A valid member, new or renewed: let it in, and keep its certificate.
     Allow(MemberCert),
+    /// This node's certificate was renewed: keep it, and show it from now on.
+    Renewed(MemberCert),
+    /// The site's level rose: keep it. Signed frames, frames that are passed on and disk formats may
+    /// now use this version.
+    Level(u16),
     /// No member any more: let it in no longer.
     Disallow(NodeId),
     /// Try to connect.
@@ -154,12 +159,14 @@ pub enum Out {
         /// Why.
         reason: Refused,
     },
-    /// Another process lives under this identity: stop, and print the remedy.
+    /// Another process runs under this identity: stop, unless this one started before it.
     Twin {
         /// This life.
         ours: Incarnation,
         /// The other.
         theirs: Incarnation,
+        /// Where the other runs.
+        contact: Contact,
     },
     /// This identity has lived with this counter before (an old disk came back): write a higher one
     /// to disk and restart.
@@ -176,7 +183,9 @@ pub enum Refused {
     #[error("the peer claims an identity that is not its own (field `node`)")]
     NotItself,
     /// Its certificate is not the issuer's, or has run out.
-    #[error("the peer has no valid membership certificate (field `cert`); it must join again")]
+    #[error(
+        "the peer has no valid membership certificate (field `cert`); check both clocks, or join it again"
+    )]
     NotMember,
     /// No room.
     #[error("this node has reached its limit of cluster members")]

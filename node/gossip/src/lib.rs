@@ -23,6 +23,7 @@ mod detect;
 mod donate;
 mod door;
 mod health;
+mod level;
 mod machine;
 mod members;
 mod own;

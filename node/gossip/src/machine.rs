@@ -10,7 +10,7 @@ use crate::members::Member;
 use crate::own::OwnLog;
 use crate::probe::Probe;
 use crate::snapshots::Bootstrap;
-use crate::twin::Echoes;
+use crate::twin::Echo;
 use protocol::event::{
     BlockEvent, Contact, EngineReport, Heartbeat, MemberState, MemberView, Suspicion,
 };
@@ -47,7 +47,9 @@ pub struct Gossip {
     pub(crate) wall_at: Time,
     pub(crate) jumped: Option<Time>,
     pub(crate) counters: Counters,
-    pub(crate) echoes: Echoes,
+    pub(crate) echo: Option<Echo>,
+    /// Since when all living members of the site speak a version above its level.
+    pub(crate) agreed_since: Option<Time>,
     pub(crate) probes: BTreeMap<u64, Probe>,
     pub(crate) bootstrap: Bootstrap,
     /// Sets served lately: (to whom, whose).
@@ -88,7 +90,8 @@ impl Gossip {
             wall_at: now,
             jumped: None,
             counters: Counters::default(),
-            echoes: Echoes::default(),
+            echo: None,
+            agreed_since: None,
             probes: BTreeMap::new(),
             bootstrap: Bootstrap::default(),
             cuts: BTreeMap::new(),
@@ -144,6 +147,7 @@ impl Gossip {
             } else {
                 MemberState::Alive
             },
+            version: Some(self.config.version),
             contact: self.config.contact.clone(),
             engines: self.report.engines.clone(),
             owed_bytes: self.report.owed_bytes,
@@ -188,6 +192,7 @@ impl Gossip {
         };
         beat.signature = self.config.keypair.sign(&beat.signed_bytes());
         self.beat_told = now;
+        self.beat_directly(&beat, out);
         self.last_beat = Some(Box::new(beat.clone()));
         out.push(Out::Publish(Published::Heartbeat(Box::new(beat))));
     }
@@ -208,7 +213,8 @@ impl Gossip {
             // Signed, so it counts whoever brings it: this is how a node that fell back in time
             // learns of its later life, from a peer that does not greet it.
             Direct::Batches(batches) => self.batches(now, from, batches, out),
-            // So is this, and a twin may be greeted by nobody.
+            // So are these, and a twin may be greeted by nobody.
+            Direct::Heard(beat) => self.heartbeat(now, beat, out),
             Direct::Echo(beat) if beat.node == self.node => self.heartbeat(now, beat, out),
             _ if !ready => self.counters.improper += 1,
             Direct::Members(certs) => {
@@ -228,7 +234,7 @@ impl Gossip {
             Direct::Goodbye { incarnation } => self.goodbye(from, incarnation, out),
             Direct::WantBuckets(wanted) => self.serve_buckets(now, from, wanted, out),
             Direct::Buckets(part) => self.buckets(now, from, *part, out),
-            Direct::Heard(beat) => self.heartbeat(now, beat, out),
+            Direct::Level(level) => self.hear_level(&from, level, out),
             Direct::Suspects(suspicions) => self.suspected(now, from, suspicions, out),
             Direct::Probe { nonce } => self.probed(from, nonce, out),
             Direct::Ack { nonce } => self.acked(now, from, nonce, out),
@@ -319,6 +325,8 @@ impl Machine for Gossip {
         if self.sweep_at <= now {
             self.sweep_at = now + SWEEP_EVERY;
             self.sweep_members(now, outbox);
+            self.sweep_level(now, outbox);
+            self.sweep_echo(now, outbox);
             self.sweep_donor(now, outbox);
             self.sweep_gaps(now, outbox);
             self.sweep_repairs(now, outbox);

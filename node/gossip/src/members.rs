@@ -39,6 +39,8 @@ pub(crate) struct Member {
     pub(crate) cert: MemberCert,
     pub(crate) contact: Contact,
     pub(crate) incarnation: Incarnation,
+    /// The wire version agreed with that incarnation.
+    pub(crate) version: Option<u16>,
     /// On whose word that incarnation counts, and since when.
     pub(crate) word: Word,
     pub(crate) life_since: Time,
@@ -56,8 +58,8 @@ pub(crate) struct Member {
     pub(crate) beat: Option<Box<Heartbeat>>,
     /// Its entries were given up after a long silence.
     pub(crate) forgotten: bool,
-    /// Two lives of its present counter were heard: its heartbeats are sent back to its id, so that
-    /// one twin hears of the other.
+    /// Another incarnation was heard that is not simply the next: its heartbeats are sent back to its
+    /// id, so that one twin hears of the other.
     pub(crate) twins: bool,
     pub(crate) line: Line,
     pub(crate) replica: Replica,
@@ -69,6 +71,7 @@ impl Member {
             cert,
             contact,
             incarnation: Incarnation::default(),
+            version: None,
             word: Word::Told,
             life_since: now,
             state: MemberState::Suspect,
@@ -92,6 +95,7 @@ impl Member {
             node: self.cert.node,
             incarnation: self.incarnation,
             state: self.state,
+            version: self.version,
             contact: self.contact.clone(),
             engines: beat.map(|b| b.engines.clone()).unwrap_or_default(),
             owed_bytes: beat.map_or(0, |b| b.owed_bytes),
@@ -147,6 +151,7 @@ impl Gossip {
             return false;
         }
         if cert.node == self.node {
+            out.push(Out::Renewed(cert.clone()));
             self.config.cert = cert;
             return true;
         }
@@ -235,6 +240,7 @@ impl Gossip {
         if !held || passed > 0 {
             (self.wall, self.wall_at) = (wall, now);
         }
+        self.renew_certs(now, told, out);
         let expired: Vec<NodeId> = self
             .members
             .iter()
@@ -243,6 +249,17 @@ impl Gossip {
             .collect();
         for node in expired {
             self.drop_member(&node, out);
+        }
+    }
+
+    /// An issuer renews its own certificate and those of all living members at half-life.
+    fn renew_certs(&mut self, now: Time, wall: UnixTime, out: &mut Vec<Out>) {
+        let Some(issuing) = &self.config.issuing else { return };
+        let living = self.members.values().filter(|member| member.is_live());
+        let certs = living.map(|member| &member.cert).chain([&self.config.cert]);
+        let renewed: Vec<_> = certs.filter_map(|cert| cert.renewed(issuing, wall)).collect();
+        for cert in renewed {
+            self.admit(now, cert, Contact::default(), true, out);
         }
     }
 
@@ -269,7 +286,8 @@ impl Gossip {
         }
         let silent = now.since(member.life_since) >= self.config.suspect_after;
         let equal = incarnation.counter == member.incarnation.counter;
-        member.twins = equal && member.word >= Word::Said;
+        member.twins =
+            incarnation.counter <= member.incarnation.counter && member.word >= Word::Said;
         let gives_way = match member.word {
             Word::Told => true,
             Word::Said => equal || silent || word == Word::Said,
@@ -297,7 +315,7 @@ impl Gossip {
         let genuine = |beat: &Heartbeat| beat.signature.verify(&beat.node, &beat.signed_bytes());
         if node == self.node {
             if beat.incarnation != self.own.incarnation() && genuine(&beat) {
-                self.echo(now, beat.incarnation, Some(beat.beat), out);
+                self.echo(now, beat.incarnation, Some(&beat), out);
             }
             return;
         }
@@ -363,6 +381,7 @@ pub(crate) fn begin_life(
         out.push(Out::Forget { node: member.cert.node, incarnation: member.incarnation });
     }
     member.incarnation = incarnation;
+    member.version = None;
     member.beat = None;
     member.forgotten = false;
     member.replica = Replica::new(keep);

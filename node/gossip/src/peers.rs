@@ -10,7 +10,7 @@ use protocol::id::{Incarnation, NodeId};
 use protocol::time::{Span, Time};
 use protocol::trust::MemberCert;
 use protocol::wire::gossip::{Direct, Published};
-use protocol::wire::handshake::{Hello, VERSION, VERSION_MIN};
+use protocol::wire::handshake::{Hello, VERSION_MIN};
 
 /// First wait before a lost peer is dialled again; doubles up to [`DIAL_MAX`].
 const DIAL_FIRST: Span = Span::millis(250);
@@ -59,9 +59,9 @@ impl Gossip {
         if self.node < *node { Span::ZERO } else { DIAL_YIELD }
     }
 
-    fn hello(&self) -> Direct {
-        Direct::Hello(Box::new(Hello {
-            version: VERSION,
+    fn hello(&self) -> Hello {
+        Hello {
+            version: self.config.version,
             version_min: VERSION_MIN,
             hash_version: HASH_VERSION,
             cluster: self.config.cluster,
@@ -69,7 +69,7 @@ impl Gossip {
             incarnation: self.own.incarnation(),
             cert: self.config.cert.clone(),
             contact: self.config.contact.clone(),
-        }))
+        }
     }
 
     /// Says hello on a stream that stands. Not a member yet: the peer's hello will bring its
@@ -78,7 +78,7 @@ impl Gossip {
         if let Some(member) = self.members.get_mut(&to) {
             member.line.said_hello = Some(now);
         }
-        out.push(Out::Direct { to, frame: self.hello() });
+        out.push(Out::Direct { to, frame: Direct::Hello(Box::new(self.hello())) });
     }
 
     pub(crate) fn connected(&mut self, now: Time, node: NodeId, out: &mut Vec<Out>) {
@@ -103,12 +103,13 @@ impl Gossip {
     }
 
     pub(crate) fn greeted(&mut self, now: Time, from: NodeId, hello: Hello, out: &mut Vec<Out>) {
-        if let Err(reason) = self.accept(now, from, &hello, out) {
-            self.counters.refused += 1;
-            out.push(Out::Refused { node: from, reason });
-            out.push(Out::Close(from));
-            return;
-        }
+        let version = match self.accept(now, from, &hello, out) {
+            Ok(version) => version,
+            Err(reason) => {
+                self.counters.refused += 1;
+                return out.extend([Out::Refused { node: from, reason }, Out::Close(from)]);
+            }
+        };
         if !self.settle_life(now, &from, hello.incarnation, Word::Said, out) {
             self.tell_newer_life(&from, out);
             return;
@@ -122,6 +123,7 @@ impl Gossip {
         member.line.cut = false;
         member.line.hello = Some(hello.incarnation);
         member.line.dials = 0;
+        member.version = Some(version);
         member.contact = hello.contact;
         let unknown_before = member.line.said_hello.is_none();
         if unknown_before || (again && !answered) {
@@ -130,32 +132,33 @@ impl Gossip {
         for part in self.all_certs().chunks(CERTS_PER_FRAME) {
             out.push(Out::Direct { to: from, frame: Direct::Members(part.to_vec()) });
         }
+        self.tell_level(&from, out);
         self.heard(now, &from, true, out);
         self.ask_donor(now, from, out);
     }
 
+    /// Checks a peer's `Hello` and returns the agreed version.
     fn accept(
         &mut self,
         now: Time,
         from: NodeId,
         hello: &Hello,
         out: &mut Vec<Out>,
-    ) -> Result<(), Refused> {
+    ) -> Result<u16, Refused> {
         if hello.node != from || hello.cert.node != from {
             return Err(Refused::NotItself);
         }
-        let Direct::Hello(ours) = self.hello() else {
-            return Err(Refused::NotItself);
-        };
-        ours.agree(hello)?;
-        let valid = hello.cert.is_valid(&self.config.issuer, self.config.cluster, self.wall);
+        let version = self.hello().agree(hello)?;
+        // A member may show an expired certificate if it has missed the renewal.
+        let valid = hello.cert.is_genuine(&self.config.issuer, self.config.cluster)
+            && (self.wall <= hello.cert.expires || self.members.contains_key(&from));
         if !valid || !contact_fits(&hello.contact) {
             return Err(Refused::NotMember);
         }
         if self.learn_cert(now, hello.cert.clone(), hello.contact.clone(), out) {
             self.spread_certs(std::slice::from_ref(&hello.cert), Some(from), out);
         }
-        if self.members.contains_key(&from) { Ok(()) } else { Err(Refused::Full) }
+        if self.members.contains_key(&from) { Ok(version) } else { Err(Refused::Full) }
     }
 
     /// The peer lives in a life that was over before: give it the proof, so that it jumps past.

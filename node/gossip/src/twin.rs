@@ -1,74 +1,84 @@
-//! Hearing one's own identity from somewhere else.
+//! Signed frames of this node's identity from another incarnation.
+//!
+//! If its heartbeats keep coming, it is a twin: a second process on a copy of the data folder. If it
+//! is silent, it is a past incarnation, and this one has to be greater than it.
 
 use crate::door::Out;
 use crate::machine::Gossip;
+use protocol::event::Heartbeat;
 use protocol::id::Incarnation;
 use protocol::time::{Span, Time};
+use protocol::wire::gossip::Direct;
 
-/// New heartbeats of another life, and the time they must span, that show that it runs now.
-/// Those of an earlier life that the topic held back come in one burst.
-const LIVE_BEATS: u32 = 3;
-const LIVE_SPAN: Span = Span::millis(1500);
+/// New heartbeats of another incarnation, and the time they must span, that show that it runs now.
+/// Delayed ones of a past incarnation come in a burst.
+const LIVE_BEATS: u32 = 4;
+const LIVE_SPAN: Span = Span::millis(2500);
 
-/// Another life of this identity, as heard.
+/// Another incarnation of this identity, while it is heard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Echo {
     incarnation: Incarnation,
+    /// Its newest heartbeat, and how many new ones came.
     beat: u64,
     beats: u32,
     since: Time,
-}
-
-/// What is known of other lives.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Echoes {
-    jumped_past: u64,
-    told_twin: bool,
-    last: Option<Echo>,
+    /// When something new of it came last.
+    heard: Time,
+    is_twin: bool,
 }
 
 impl Gossip {
-    /// Judges a genuine frame of this identity in another life.
-    ///
-    /// An equal counter with another nonce is a twin at once. A higher counter is a past that this
-    /// disk forgot: jump past it. Any other life whose heartbeats keep growing beside this one is
-    /// a twin too.
+    /// Notes a genuine frame of this identity.
     pub(crate) fn echo(
         &mut self,
         now: Time,
         theirs: Incarnation,
-        beat: Option<u64>,
+        beat: Option<&Heartbeat>,
         out: &mut Vec<Out>,
     ) {
         let ours = self.own.incarnation();
         if theirs == ours {
             return;
         }
-        let live = beat.is_some_and(|beat| self.keeps_beating(now, theirs, beat));
-        if theirs.counter == ours.counter || live {
-            if !self.echoes.told_twin {
-                self.echoes.told_twin = true;
-                out.push(Out::Twin { ours, theirs });
-            }
-        } else if theirs.counter > ours.counter && theirs.counter > self.echoes.jumped_past {
-            self.echoes.jumped_past = theirs.counter;
-            out.push(Out::JumpPast(theirs.counter));
+        let new =
+            Echo { incarnation: theirs, beat: 0, beats: 0, since: now, heard: now, is_twin: false };
+        let echo = self.echo.get_or_insert(new);
+        // Among several, the one that started first decides whether this one has to stop.
+        if theirs.started_before(echo.incarnation) {
+            *echo = new;
+        }
+        let Some(beat) = beat.filter(|beat| echo.incarnation == theirs && beat.beat > echo.beat)
+        else {
+            return;
+        };
+        (echo.beat, echo.beats, echo.heard) = (beat.beat, echo.beats.saturating_add(1), now);
+        if !echo.is_twin && echo.beats >= LIVE_BEATS && now.since(echo.since) >= LIVE_SPAN {
+            echo.is_twin = true;
+            out.push(Out::Twin { ours, theirs, contact: beat.contact.clone() });
         }
     }
 
-    fn keeps_beating(&mut self, now: Time, incarnation: Incarnation, beat: u64) -> bool {
-        match &mut self.echoes.last {
-            Some(echo) if echo.incarnation == incarnation => {
-                if beat > echo.beat {
-                    echo.beat = beat;
-                    echo.beats += 1;
-                }
-                echo.beats >= LIVE_BEATS && now.since(echo.since) >= LIVE_SPAN
-            }
-            other => {
-                *other = Some(Echo { incarnation, beat, beats: 1, since: now });
-                false
-            }
+    /// Makes sure that a possible twin hears of this process. libp2p takes both for one peer, and
+    /// only the one that connected first can publish.
+    pub(crate) fn beat_directly(&self, beat: &Heartbeat, out: &mut Vec<Out>) {
+        if self.echo.is_some() {
+            let frame = || Direct::Heard(Box::new(beat.clone()));
+            let connected = self.members.iter().filter(|(_, member)| member.line.up);
+            out.extend(connected.map(|(to, _)| Out::Direct { to: *to, frame: frame() }));
+        }
+    }
+
+    /// Takes the identity back from an incarnation that has fallen silent.
+    pub(crate) fn sweep_echo(&mut self, now: Time, out: &mut Vec<Out>) {
+        let silence = self.config.suspect_after;
+        let Some(echo) = self.echo.take_if(|echo| now.since(echo.heard) >= silence) else { return };
+        if echo.incarnation > self.own.incarnation() {
+            out.push(Out::JumpPast(echo.incarnation.counter));
+        } else if echo.is_twin {
+            // New connections can publish again.
+            let connected = self.members.iter().filter(|(_, member)| member.line.up);
+            out.extend(connected.map(|(node, _)| Out::Close(*node)));
         }
     }
 }

@@ -16,6 +16,7 @@ mod bounce;
 mod buckets;
 mod buggify;
 mod cost;
+mod fallbacks;
 pub mod index;
 mod loads;
 mod machine;
@@ -33,6 +34,7 @@ mod words;
 mod testing;
 
 pub use bounce::should_bounce;
+pub use fallbacks::place_with_fallbacks;
 pub use index::{IndexReader, IndexStats, Lane, Run};
 pub use loads::{InFlight, Loads, Node, Path};
 pub use machine::{Config, In, Out, Router, Stats};

@@ -13,8 +13,8 @@ use protocol::id::{NodeId, RequestId};
 use protocol::plan::Placed;
 use protocol::prompt::{Prompt, Refusal, StreamItem};
 use protocol::time::Span;
-use protocol::wire::serve::{ServeAnswer, ServeRequest};
-use protocol::wire::{decode, encode};
+use protocol::wire::decode;
+use protocol::wire::serve::{ServeAnswer, ServeAsk, ServeRequest};
 use router::{InFlight, Query};
 use std::sync::Arc;
 
@@ -144,24 +144,26 @@ impl World {
             let last = ask.last.clone();
             return Some(Err(last.unwrap_or(Refusal::NoTarget { model: MODEL.into() })));
         }
-        let ask = &*ask;
-        let place = |avoid: &[NodeId]| {
+        let place = |prompt: &Prompt, avoid: &[NodeId]| {
             let query = Query {
                 routing: routing_id(),
                 model: MODEL,
-                prefix: &ask.prompt.prefix,
-                tokens: u32::try_from(ask.prompt.tokens.len()).unwrap_or(u32::MAX),
-                osl: ask.prompt.hints.osl,
-                session: ask.prompt.session.as_ref(),
+                prefix: &prompt.prefix,
+                tokens: u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX),
+                osl: prompt.hints.osl,
+                session: prompt.session.as_ref(),
                 me,
                 avoid,
             };
             router::place(&live.index, &live.loads, &query, policy, seed, now)
         };
-        let wider: Vec<NodeId> = ask.avoid.iter().copied().chain(ask.bounced).collect();
-        let placed = place(&wider);
-        let placed =
-            if ask.bounced.is_some() { placed.or_else(|_| place(&ask.avoid)) } else { placed };
+        let placed = router::place_with_fallbacks(
+            &live.loads,
+            &mut ask.prompt,
+            &ask.avoid,
+            ask.bounced,
+            place,
+        );
         // What an earlier place said is more telling than that no other is left.
         Some(placed.map_err(|refusal| ask.last.clone().unwrap_or(refusal)))
     }
@@ -175,8 +177,10 @@ impl World {
         bounced: bool,
     ) -> Path {
         let id = prompt.id;
-        let bytes = encode(&ServeRequest { prompt, placed, bounced }).unwrap_or_default();
-        match self.open(h, Kind::Serve, &target, bytes) {
+        let request = ServeRequest { prompt, placed, bounced };
+        let (ask, mut bytes) = (ServeAsk { beginning: None, keep_as: None, request }, Vec::new());
+        let encoded = ask.encode_onto(&mut bytes, self.agreed(h, &target));
+        match encoded.ok().and_then(|()| self.open(h, Kind::Serve, &target, bytes)) {
             Some(stream) => {
                 if let Some(live) = self.live(h) {
                     live.roles.insert(stream, Role::Ask(id));

@@ -100,6 +100,8 @@ impl World {
         let id =
             RequestId(u128::from(self.clients.last) << 96 | u128::from(self.clients.dice.any()));
         let prefix = self.key.chain(&question.known, &question.tokens);
+        // Some prompts need the newest wire version.
+        let penalised = self.version(h) > 5 && self.clients.last.is_multiple_of(4);
         let w = &self.clients.workload;
         let (priorities, slow, vanishing) = (w.priorities, w.slow_readers, w.vanishing);
         let dice = &mut self.clients.dice;
@@ -129,7 +131,7 @@ impl World {
             prefix: Arc::new(prefix),
             salt: None,
             sampling: Sampling { temperature: 1.0, seed: dice.below(3), ..Sampling::GREEDY },
-            controls: Controls::default(),
+            controls: Controls { presence_penalty: penalised.into(), ..Controls::default() },
             limits: Limits { max_tokens: question.max_tokens, stop_tokens: Vec::new() },
             constraint: None,
             hints: Hints {

@@ -16,6 +16,7 @@ use protocol::op::{EngineSpec, LeaseId, OpId, ReadId};
 use protocol::sign::Keypair;
 use protocol::time::{Span, Time};
 use protocol::trust::{MemberCert, UnixTime, cluster_of};
+use protocol::wire::handshake::{VERSION, VERSION_MIN};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -117,6 +118,10 @@ pub(crate) struct Host {
     pub(crate) life: u64,
     /// Durable: the last boot counter.
     pub(crate) counter: u64,
+    /// Newest wire version of the installed release.
+    pub(crate) version: u16,
+    /// Durable: the site's level.
+    pub(crate) level: u16,
     pub(crate) live: Option<Live>,
     /// The last incarnation, also while it is down.
     pub(crate) incarnation: Incarnation,
@@ -215,6 +220,8 @@ impl Host {
             keypair,
             life: 0,
             counter: 0,
+            version: VERSION,
+            level: VERSION_MIN,
             live: None,
             incarnation: Incarnation::default(),
             asleep_until: Time::ZERO,
@@ -237,6 +244,7 @@ pub(crate) fn boot(
     host: usize,
     incarnation: Incarnation,
     (now, seed): (Time, u64),
+    (version, level): (u16, u16),
     records: Vec<protocol::state::Record>,
 ) -> Result<Live, ScenarioError> {
     let c = &scenario.cluster;
@@ -272,7 +280,11 @@ pub(crate) fn boot(
     Ok(Live {
         incarnation,
         gossip: gossip::Gossip::new(
-            gossip_config(scenario, keypair, (host, incarnation, seed)),
+            gossip::Config {
+                version,
+                level,
+                ..gossip_config(scenario, keypair, (host, incarnation, seed))
+            },
             now,
         ),
         router,
@@ -309,7 +321,11 @@ fn gossip_config(
 ) -> gossip::Config {
     let (issuer, cert, contact) = (issuer().node(), cert(keypair), contact(host));
     let config = gossip::Config::new(keypair.clone(), incarnation, cert, issuer, contact, seed);
-    gossip::Config { buggify: scenario.cluster.buggify.then_some(seed), ..config }
+    gossip::Config {
+        buggify: scenario.cluster.buggify.then_some(seed),
+        level_after: Span::secs(scenario.cluster.level_after_s.into()),
+        ..config
+    }
 }
 
 fn params(scenario: &Scenario) -> router::Params {

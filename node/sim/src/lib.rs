@@ -37,6 +37,7 @@ mod settle;
 mod shrink;
 mod topic;
 mod trace;
+mod upgrades;
 mod weather;
 mod world;
 
@@ -46,4 +47,4 @@ pub use report::Report;
 pub use scenario::{Cluster, Faults, Network, Scenario, ScenarioError, Workload};
 pub use settle::{Options, run};
 pub use shrink::{Shrunk, shrink};
-pub use trace::{Trace, TraceError};
+pub use trace::{Trace, TraceError, TraceFit};

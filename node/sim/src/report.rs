@@ -2,6 +2,7 @@
 
 use crate::check::{Figures, Violation, Watch};
 use crate::world::World;
+use protocol::wire::handshake::VERSION;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -60,6 +61,8 @@ fn figures(world: &World) -> BTreeMap<String, f64> {
         ("cuts", f.cuts),
         ("twins_stopped", f.twins_stopped),
         ("nodes_reborn", f.reborn),
+        ("nodes_older", world.hosts.iter().filter(|host| host.version < VERSION).count() as u64),
+        ("level_least", world.hosts.iter().map(|host| host.level.into()).min().unwrap_or(0)),
         ("peers_incompatible", f.incompatible),
         ("false_deaths", f.false_deaths),
         ("false_removals", f.false_removals),

@@ -198,7 +198,8 @@ impl World {
     }
 
     fn gossip_frame(&mut self, h: usize, peer: usize, bytes: &[u8]) {
-        let Ok(frame) = decode(bytes) else {
+        let knows = |frame: &Direct| self.version(h) > 5 || !matches!(frame, Direct::Level(_));
+        let Some(frame) = decode(bytes).ok().filter(knows) else {
             return self.watch.found("wire", h, "a frame between correct nodes cannot be decoded");
         };
         let Some(from) = self.hosts.get(peer).map(|host| host.id) else { return };

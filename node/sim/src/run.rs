@@ -12,8 +12,8 @@ use protocol::op::{Grant, LeaseId};
 use protocol::plan::Placed;
 use protocol::prompt::{FinishReason, Prompt, PromptSources, Refusal, StreamItem};
 use protocol::time::{Span, Time};
-use protocol::wire::serve::{ServeAnswer, ServeRequest};
-use protocol::wire::{decode, encode};
+use protocol::wire::encode;
+use protocol::wire::serve::{ServeAnswer, ServeAsk};
 use router::admission;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -93,8 +93,10 @@ impl Run {
 impl World {
     /// A stream brings a prompt that was placed here.
     pub(crate) fn serve_arrives(&mut self, h: usize, stream: StreamId, bytes: &[u8]) {
-        let Ok(request) = decode::<ServeRequest>(bytes) else {
-            return self.reset_stream(h, stream);
+        let opener = self.net.stream(stream).map_or(h, |stream| stream.host(Side::Opener).0);
+        let version = self.version(h).min(self.version(opener));
+        let Ok(ServeAsk { request, .. }) = ServeAsk::decode(bytes, version) else {
+            return self.watch.found("wire", h, "a prompt cannot be decoded in the agreed version");
         };
         let Some(live) = self.live(h) else { return };
         live.roles.insert(stream, Role::Run(None));

@@ -63,6 +63,8 @@ pub struct Cluster {
     /// Within a strict tier no request is overtaken by one that arrives later by more than so many
     /// milliseconds, and a quarter of a second (5000).
     pub starvation_ms: u64,
+    /// Seconds for which all members must speak a newer version before the level rises (600).
+    pub level_after_s: u32,
     /// Mischief inside the machines that their contracts allow: early evictions, refusals (false).
     pub buggify: bool,
 }
@@ -154,6 +156,7 @@ impl Default for Cluster {
             context: 32_768,
             speedup: 1.0,
             starvation_ms: 5000,
+            level_after_s: 600,
             buggify: false,
         }
     }

@@ -11,6 +11,7 @@ use protocol::id::{EngineId, Incarnation};
 use protocol::time::{Span, Time};
 use protocol::trust::UnixTime;
 use protocol::wire::gossip::{Direct, Published};
+use protocol::wire::handshake::{VERSION, VERSION_MIN};
 
 /// How often faults are drawn.
 const WEATHER_EVERY: Span = Span::millis(50);
@@ -31,11 +32,22 @@ impl World {
         let faults = self.scenario.faults.clone();
         for (h, host) in self.hosts.iter_mut().enumerate() {
             host.is_liar = h < faults.liars as usize;
+            if h < faults.older_nodes as usize {
+                host.version = VERSION_MIN;
+            }
             host.is_newer = h >= nodes.saturating_sub(faults.newer_nodes as usize);
         }
         // A scenario that no host can start with is an error, not a violation.
         let keypair = crate::host::keypair(0);
-        boot(&self.scenario, &keypair, 0, Incarnation::default(), (self.now, 0), Vec::new())?;
+        boot(
+            &self.scenario,
+            &keypair,
+            0,
+            Incarnation::default(),
+            (self.now, 0),
+            (VERSION, VERSION_MIN),
+            Vec::new(),
+        )?;
         for h in 0..nodes {
             let at = self.now + Span(self.boots.below(1_000_000_000));
             self.plan(at, Event::Start(h));
@@ -54,15 +66,19 @@ impl World {
         }
         let before = host.incarnation;
         host.counter += 1;
-        host.incarnation = Incarnation { counter: host.counter, nonce };
+        host.incarnation = Incarnation {
+            counter: host.counter,
+            nonce: Incarnation::nonce_at(now.0 / 1_000_000, nonce),
+        };
         if keeps && before.counter > 0 {
             (host.incarnation, host.counter) = (before, before.counter);
         }
         host.life += 1;
         host.asleep_until = Time::ZERO;
         let (id, incarnation, keypair) = (host.id, host.incarnation, host.keypair.clone());
+        let versions = (host.version, host.level);
         let records = self.load_records(h);
-        let booted = boot(&self.scenario, &keypair, h, incarnation, (now, seed), records);
+        let booted = boot(&self.scenario, &keypair, h, incarnation, (now, seed), versions, records);
         let Ok(mut live) = booted else {
             return self.watch.found("wire", h, "the node's state machines could not be rebuilt");
         };
@@ -133,7 +149,7 @@ impl World {
         self.plan(self.now + after, Event::Start(h));
     }
 
-    /// Another live process has this identity: the process stops.
+    /// A process that started earlier has this identity: this one stops.
     pub(crate) fn twin_noticed(&mut self, h: usize) {
         self.watch.figures.twins_stopped += 1;
         self.stop(h);
@@ -185,12 +201,12 @@ impl World {
     }
 
     /// Whether something that happens so often per minute happens now.
-    fn strikes(&mut self, kind: &'static str, per_minute: f64) -> bool {
+    pub(crate) fn strikes(&mut self, kind: &'static str, per_minute: f64) -> bool {
         self.fates.of(kind).share(per_minute * WEATHER_EVERY.as_ms() / 60_000.0)
     }
 
     /// A host for a fault of this kind, if it runs.
-    fn victim(&mut self, kind: &'static str) -> Option<usize> {
+    pub(crate) fn victim(&mut self, kind: &'static str) -> Option<usize> {
         let h = self.fates.of(kind).index(self.scenario.nodes as usize);
         self.is_up(h).then_some(h)
     }
@@ -331,6 +347,7 @@ impl World {
             self.live(h).map(|live| live.dram.flip(slot, bit));
         }
         self.identity_weather();
+        self.release_weather();
     }
 
     fn identity_weather(&mut self) {
@@ -343,6 +360,7 @@ impl World {
             let Ok(medium) = Medium::new(&self.scenario, seed) else { return };
             let mut twin = Host::new(host.keypair.clone(), medium);
             twin.counter = host.counter.saturating_sub(1);
+            (twin.version, twin.level) = (host.version, host.level);
             twin.is_twin = true;
             self.watch.records.there_are_twins();
             self.hosts.push(twin);
@@ -427,9 +445,9 @@ impl World {
     /// A node of a newer release says so.
     pub(crate) fn dress(&self, h: usize, mut frame: Direct) -> Direct {
         if let Direct::Hello(hello) = &mut frame
-            && self.hosts.get(h).is_some_and(|host| host.is_newer)
+            && self.hosts.get(h).is_some_and(|host| host.is_newer && host.version == VERSION)
         {
-            hello.version = protocol::wire::handshake::VERSION + 1;
+            hello.version = VERSION + 1;
         }
         frame
     }

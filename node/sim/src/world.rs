@@ -419,9 +419,11 @@ impl World {
             Delivery::Publish(message) => self.publish(h, &message),
             Delivery::Dial { node, contact } => self.dial(h, node, &contact),
             Delivery::Hangup(node) | Delivery::Disallow(node) => self.hang_up(h, &node),
-            Delivery::Allow(_) => {}
+            Delivery::Allow(_) | Delivery::Renewed(_) => {}
+            Delivery::Level(level) => self.keep_level(h, level),
             Delivery::Incompatible { node, reason } => self.watch.incompatible(h, node, reason),
             Delivery::Member(view) => self.member_changed(h, &view),
+            Delivery::Twin { ours, theirs, .. } if ours.started_before(theirs) => {}
             Delivery::Twin { .. } => self.twin_noticed(h),
             Delivery::JumpPast(counter) => self.jump_past(h, counter),
             Delivery::Engine(engine, op) => self.engine_op(h, engine, op),

@@ -1,5 +1,6 @@
 //! Puts the parts of a node together, says `ready`, and takes them apart again.
 
+use super::reconnect::Search;
 use super::{Home, entropy, get, hello, put, record_fault};
 use crate::actors;
 use crate::actors::shell::{Mail, Parts, Shell, Wired};
@@ -145,6 +146,9 @@ fn build_machines(
         home.contact(),
         u64::from_le_bytes(entropy()?),
     );
+    config.issuing = membership.issuing();
+    config.level = home.level;
+    config.level_after = Span::secs(settings.level_after_s.into());
     config.batch_every = Span::millis(settings.batch_ms);
     config.heartbeat_every = Span::millis(settings.heartbeat_ms);
     config.suspect_after = Span::millis(settings.suspect_ms);
@@ -241,9 +245,7 @@ pub(super) async fn run(
         rim_orders,
         rim_happened,
     )?;
-    for peer in peers {
-        let _ = rim_commands.try_send(rim::Command::Dial(peer));
-    }
+    let _ = rim_commands.try_send(rim::Command::Dial(peers));
     let (home, served) = tokio::task::spawn_blocking(move || {
         let served = serve_model(&home, clock);
         served.map(|served| (home, served))
@@ -283,6 +285,8 @@ pub(super) async fn run(
         membership: RwLock::new(membership),
         contact: RwLock::new(home.contact()),
         views: RwLock::new(BTreeMap::new()),
+        level: home.level.into(),
+        reach: RwLock::default(),
         transfer,
         admin_key: admin_key(&home.config.node.data_dir)?,
         draining: false.into(),
@@ -308,7 +312,9 @@ pub(super) async fn run(
         tokio::spawn(actors::disk::run(node.clone(), told));
     }
     host.speak_for(&node);
-    tasks::start(&node, rim_commands, happened, news_orders, fetch_orders, served.events);
+    let search =
+        Search { node: node.clone(), keypair: home.keypair, peer: home.peer, rim: rim_commands };
+    tasks::start(search, happened, news_orders, fetch_orders, served.events);
     let address = listeners.local()?;
     node.engines_started().await;
     node.placeable().await;

@@ -101,6 +101,7 @@ fn join(parts: &mut [Part]) {
                 node: NodeId([other; 32]),
                 incarnation: Incarnation { counter: 1, nonce: 0 },
                 state: MemberState::Alive,
+                version: None,
                 contact: Default::default(),
                 engines: Vec::new(),
                 owed_bytes: 0,

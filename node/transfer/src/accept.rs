@@ -3,7 +3,7 @@
 use crate::alpn::Alpn;
 use crate::stream::Stream;
 use crate::transfer::Inner;
-use crate::{blobs, blocks, hello, join, quic, serve, tls};
+use crate::{blobs, blocks, hello, quic, serve, strangers, tls};
 use protocol::id::NodeId;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, Endpoint, Incoming, VarInt};
@@ -81,7 +81,9 @@ async fn handshake(
         return connection.close(CLOSE_STRANGER, b"no protocol or no key");
     };
     match alpn {
-        Alpn::Join => join::admit(&inner, &connection, peer).await,
+        Alpn::Join | Alpn::Rejoin => {
+            strangers::answer_over_quic(&inner, &connection, alpn, peer).await;
+        }
         Alpn::Serve | Alpn::Blocks | Alpn::Blobs => member(inner, connection, alpn, peer).await,
     }
 }
@@ -93,15 +95,16 @@ fn alpn_of(connection: &Connection) -> Option<Alpn> {
 
 /// Serves a member's streams until its connection ends or it is no member any more.
 async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: NodeId) {
-    match hello::as_quic_server(&inner, &connection, peer).await {
-        Ok(()) => inner.paths.readmit(&peer),
+    let version = match hello::as_quic_server(&inner, &connection, peer).await {
+        Ok(version) => version,
         Err(e) => {
             return tracing::info!(
                 "handshake with {peer:?} at {} failed: {e}",
                 connection.remote_address()
             );
         }
-    }
+    };
+    inner.paths.readmit(&peer);
     let most = match alpn {
         Alpn::Blocks | Alpn::Blobs => BLOCKS_STREAMS,
         _ => inner.limits.serve_streams_per_connection,
@@ -125,7 +128,7 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
             match alpn {
                 Alpn::Blocks => blocks::answer(&inner, peer, &mut stream).await,
                 Alpn::Blobs => blobs::answer(&inner, peer, &mut stream).await,
-                _ => serve::answer(&inner, peer, &mut stream).await,
+                _ => serve::answer(&inner, peer, version, &mut stream).await,
             }
         });
     }

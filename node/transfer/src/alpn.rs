@@ -11,11 +11,13 @@ pub enum Alpn {
     Blobs,
     /// A stranger asks to join.
     Join,
+    /// A member that the other does not know, or no longer, shows its certificate.
+    Rejoin,
 }
 
 impl Alpn {
     /// All, in the order in which the server prefers them.
-    pub const ALL: [Self; 4] = [Self::Serve, Self::Blocks, Self::Blobs, Self::Join];
+    pub const ALL: [Self; 5] = [Self::Serve, Self::Blocks, Self::Blobs, Self::Join, Self::Rejoin];
 
     /// The name on the wire.
     pub const fn name(self) -> &'static [u8] {
@@ -24,6 +26,7 @@ impl Alpn {
             Self::Blocks => b"dn-blocks/1",
             Self::Blobs => b"dn-blobs/1",
             Self::Join => b"dn-join/1",
+            Self::Rejoin => b"dn-rejoin/1",
         }
     }
 

@@ -3,7 +3,7 @@
 
 use crate::alpn::Alpn;
 use crate::clock;
-use crate::dial::{self, Won};
+use crate::dial::{self, Quic, Won};
 use crate::error::TransferError;
 use crate::paths::{Route, Via};
 use crate::stream::Stream;
@@ -24,7 +24,7 @@ const ADDRESSES_MAX: usize = 8;
 const BLOCKS_STREAMS: usize = 64;
 
 /// The place of one QUIC connection; locked while it is being made, so that it is made once.
-type Cell = Arc<tokio::sync::Mutex<Option<Connection>>>;
+type Cell = Arc<tokio::sync::Mutex<Option<Quic>>>;
 
 /// All connections out.
 #[derive(Debug, Default)]
@@ -56,7 +56,9 @@ impl Connections {
     pub(crate) fn disconnect(&self, node: NodeId, code: VarInt, reason: &[u8]) {
         for alpn in Alpn::ALL {
             let cell = lock(&self.cells).remove(&(node, alpn));
-            if let Some(connection) = cell.and_then(|cell| cell.try_lock().ok()?.take()) {
+            if let Some(Quic { connection, .. }) =
+                cell.and_then(|cell| cell.try_lock().ok()?.take())
+            {
                 connection.close(code, reason);
             }
             if let Some(pool) = lock(&self.pools).remove(&(node, alpn)) {
@@ -75,6 +77,8 @@ impl Connections {
 pub(crate) struct Open {
     pub(crate) stream: Stream,
     pub(crate) link: Link,
+    /// The wire version agreed on that link.
+    pub(crate) version: u16,
 }
 
 /// What carries a stream.
@@ -107,7 +111,7 @@ impl Open {
     /// stream, at most `within`.
     pub(crate) async fn give_back(self, within: Duration) {
         let Link::Tls { rtt, pool, permit } = self.link else { return };
-        let mut connection = pool::Connection { stream: self.stream, rtt };
+        let mut connection = pool::Connection { stream: self.stream, rtt, version: self.version };
         if connection.ended_well(within).await {
             pool.put(connection);
         }
@@ -115,8 +119,8 @@ impl Open {
     }
 }
 
-fn alive(connection: Option<&Connection>) -> Option<Connection> {
-    connection.filter(|connection| connection.close_reason().is_none()).cloned()
+fn alive(quic: Option<&Quic>) -> Option<Quic> {
+    quic.filter(|quic| quic.connection.close_reason().is_none()).cloned()
 }
 
 /// Opens a stream to a member. A kept connection that turns out to be closed is replaced.
@@ -132,10 +136,16 @@ pub(crate) async fn open(
             return open_tls(inner, pool, node, alpn, addrs).await;
         }
         // Without a connection the peer has been reached over TLS-TCP.
-        let Some(connection) = connection(inner, node, alpn, addrs).await? else { continue };
+        let Some(Quic { connection, version }) = connection(inner, node, alpn, addrs).await? else {
+            continue;
+        };
         match connection.open_bi().await {
             Ok(halves) => {
-                return Ok(Open { stream: Stream::from(halves), link: Link::Quic(connection) });
+                return Ok(Open {
+                    stream: Stream::from(halves),
+                    link: Link::Quic(connection),
+                    version,
+                });
             }
             Err(e) => reason = e.to_string(),
         }
@@ -207,8 +217,8 @@ async fn open_tls(
         Some(connection) => connection,
         None => connect_tls(inner, &pool, node, alpn, addrs).await?,
     };
-    let pool::Connection { stream, rtt } = connection;
-    Ok(Open { stream, link: Link::Tls { rtt, pool, permit } })
+    let pool::Connection { stream, rtt, version } = connection;
+    Ok(Open { stream, link: Link::Tls { rtt, pool, permit }, version })
 }
 
 async fn connect_tls(
@@ -238,7 +248,7 @@ async fn connection(
     node: NodeId,
     alpn: Alpn,
     addrs: &[SocketAddr],
-) -> Result<Option<Connection>, TransferError> {
+) -> Result<Option<Quic>, TransferError> {
     let cell = inner.connections.cell(node, alpn);
     let failures = inner.paths.failures(&node);
     if let Some(connection) = alive(cell.lock().await.as_ref()) {
@@ -256,7 +266,7 @@ async fn connect(
     alpn: Alpn,
     addrs: Vec<SocketAddr>,
     failures: u64,
-) -> Result<Option<Connection>, TransferError> {
+) -> Result<Option<Quic>, TransferError> {
     let mut place = cell.lock().await;
     if let Some(connection) = alive(place.as_ref()) {
         return Ok(Some(connection));
@@ -271,11 +281,11 @@ async fn connect(
     }
     let pool = inner.connections.pool(&inner, node, alpn);
     match dial::dial(&inner, node, alpn, &addrs, &pool.cutter()).await {
-        Ok(Won::Quic(connection)) => {
-            inner.paths.answered(&node, connection.rtt());
+        Ok(Won::Quic(quic)) => {
+            inner.paths.answered(&node, quic.connection.rtt());
             inner.paths.reached(&node, Via::Quic, clock::now());
-            *place = Some(connection.clone());
-            Ok(Some(connection))
+            *place = Some(quic.clone());
+            Ok(Some(quic))
         }
         Ok(Won::Tls(connection)) => {
             if inner.udp {

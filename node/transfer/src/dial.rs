@@ -21,6 +21,14 @@ const STAGGER: Duration = Duration::from_millis(100);
 /// Reasons of failure that are told.
 const REASONS_MAX: usize = 2;
 
+/// A QUIC connection to a member.
+#[derive(Clone, Debug)]
+pub(crate) struct Quic {
+    pub(crate) connection: Connection,
+    /// The agreed wire version.
+    pub(crate) version: u16,
+}
+
 /// The path that answered first.
 pub(crate) enum Won<Q, T> {
     /// QUIC.
@@ -78,7 +86,7 @@ pub(crate) async fn dial(
     alpn: Alpn,
     addrs: &[SocketAddr],
     cut: &Cut,
-) -> Result<Won<Connection, pool::Connection>, TransferError> {
+) -> Result<Won<Quic, pool::Connection>, TransferError> {
     let whole = inner.limits.connect;
     let patience = patience(inner.limits.udp_patience, whole);
     let over_udp = if inner.udp { addrs } else { &[] };
@@ -117,7 +125,7 @@ pub(crate) async fn dial_udp(
     node: NodeId,
     alpn: Alpn,
     addrs: &[SocketAddr],
-) -> Option<Connection> {
+) -> Option<Quic> {
     let limit = inner.limits.connect;
     let mut attempts = staggered(addrs, node, limit, |addr| dial_quic(inner, node, alpn, addr));
     while let Some(outcome) = attempts.next().await {
@@ -172,7 +180,7 @@ async fn dial_quic(
     node: NodeId,
     alpn: Alpn,
     addr: SocketAddr,
-) -> Result<Connection, TransferError> {
+) -> Result<Quic, TransferError> {
     let unreachable = |reason: String| TransferError::Unreachable { node, reason };
     let rule = Rule::Member { node, host: Arc::clone(&inner.host) };
     let tls = inner.identity.client(alpn, rule).map_err(|e| unreachable(e.to_string()))?;
@@ -183,6 +191,6 @@ async fn dial_quic(
         .map_err(|e| unreachable(format!("{addr}: {e}")))?
         .await
         .map_err(|e| unreachable(format!("{addr}: {e}")))?;
-    hello::as_quic_client(inner, &connection, node).await?;
-    Ok(connection)
+    let version = hello::as_quic_client(inner, &connection, node).await?;
+    Ok(Quic { connection, version })
 }

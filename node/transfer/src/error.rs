@@ -112,6 +112,14 @@ pub enum JoinError {
         /// What did not fit.
         what: &'static str,
     },
+    /// The certificate that was just issued has already expired here.
+    #[error("this machine's clock is {ahead} ahead of the clock of the member at {addr}")]
+    Clocks {
+        /// Where.
+        addr: SocketAddr,
+        /// By how much.
+        ahead: String,
+    },
     /// The member closed the connection or answered nonsense.
     #[error("the node at {addr} aborted the join: {reason}")]
     Broken {

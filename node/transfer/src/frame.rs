@@ -44,9 +44,17 @@ impl From<quinn::ReadError> for FrameError {
 
 /// Appends the frame of `value` to `out`.
 pub(crate) fn append<T: Serialize>(out: &mut Vec<u8>, value: &T) -> Result<(), FrameError> {
+    append_with(out, |out| wire::encode_onto(out, value))
+}
+
+/// Appends a frame whose content `encode` appends.
+pub(crate) fn append_with(
+    out: &mut Vec<u8>,
+    encode: impl FnOnce(&mut Vec<u8>) -> Result<(), WireError>,
+) -> Result<(), FrameError> {
     let before = out.len();
     out.extend([0; 4]);
-    let encoded = wire::encode_onto(out, value);
+    let encoded = encode(out);
     let length = (out.len() - before).saturating_sub(4);
     match (encoded, out.get_mut(before..before + 4)) {
         (Ok(()), Some(place)) if length <= FRAME_MAX => {
@@ -132,6 +140,11 @@ impl<S: Chunks> FrameReader<S> {
         &mut self,
         max: usize,
     ) -> Result<Option<T>, FrameError> {
+        Ok(self.bytes_or_end(max).await?.map(|bytes| wire::decode(&bytes)).transpose()?)
+    }
+
+    /// As [`Self::frame_or_end`], without decoding.
+    pub(crate) async fn bytes_or_end(&mut self, max: usize) -> Result<Option<Bytes>, FrameError> {
         let mut length = self.take(4).await?;
         if length.is_empty() {
             return Ok(None);
@@ -146,7 +159,7 @@ impl<S: Chunks> FrameReader<S> {
         }
         let whole = self.rest.len() >= length;
         let body = if whole { self.rest.split_to(length) } else { self.gather(length).await? };
-        Ok(Some(wire::decode(&body)?))
+        Ok(Some(body))
     }
 
     /// Reads one frame of at most `max` bytes.

@@ -1,4 +1,5 @@
 //! The first words between members: one Hello each way on a connection's first stream.
+//! Each exchange returns the agreed wire version, which holds for the whole connection.
 
 use crate::error::TransferError;
 use crate::frame::{self, FrameError, FrameReader};
@@ -30,7 +31,7 @@ pub(crate) async fn as_client(
     inner: &Inner,
     stream: &mut Stream,
     node: NodeId,
-) -> Result<(), TransferError> {
+) -> Result<u16, TransferError> {
     let ours = inner.hello();
     let Stream { send, recv } = stream;
     let on_tls = matches!(recv, Receiver::Tls(_));
@@ -62,7 +63,7 @@ pub(crate) async fn as_quic_client(
     inner: &Inner,
     connection: &Connection,
     node: NodeId,
-) -> Result<(), TransferError> {
+) -> Result<u16, TransferError> {
     let opened = connection.open_bi().await;
     let mut stream = match opened {
         Ok(halves) => Stream::from(halves),
@@ -75,7 +76,7 @@ pub(crate) async fn as_quic_client(
             connection.close(CLOSE_HELLO, e.to_string().as_bytes());
             Err(e)
         }
-        Ok(()) => Ok(()),
+        Ok(version) => Ok(version),
     }
 }
 
@@ -84,7 +85,7 @@ pub(crate) async fn as_quic_server(
     inner: &Inner,
     connection: &Connection,
     node: NodeId,
-) -> Result<(), TransferError> {
+) -> Result<u16, TransferError> {
     let accepting = tokio::time::timeout(inner.limits.first_frame, connection.accept_bi());
     let heard = match accepting.await {
         Ok(Ok(halves)) => as_server(inner, &mut Stream::from(halves), node).await,
@@ -103,7 +104,7 @@ pub(crate) async fn as_server(
     inner: &Inner,
     stream: &mut Stream,
     node: NodeId,
-) -> Result<(), TransferError> {
+) -> Result<u16, TransferError> {
     let ours = inner.hello();
     let Stream { send, recv } = stream;
     let mut reader = FrameReader::new(recv);
@@ -112,7 +113,7 @@ pub(crate) async fn as_server(
         .await
         .map_err(|_| hello_error(node, "timed out waiting for Hello"))??;
     let checked = check(inner, &ours, &theirs, node);
-    if matches!(checked, Ok(()) | Err(TransferError::Mismatch { .. })) {
+    if matches!(checked, Ok(_) | Err(TransferError::Mismatch { .. })) {
         // On a mismatch too: the client then names the differing field by itself.
         frame::write(send, &*ours).await?;
         send.finish().await;
@@ -123,8 +124,9 @@ pub(crate) async fn as_server(
     checked
 }
 
-fn check(inner: &Inner, ours: &Hello, theirs: &Hello, node: NodeId) -> Result<(), TransferError> {
-    ours.agree(theirs).map_err(|mismatch| TransferError::Mismatch { node, mismatch })?;
+fn check(inner: &Inner, ours: &Hello, theirs: &Hello, node: NodeId) -> Result<u16, TransferError> {
+    let version =
+        ours.agree(theirs).map_err(|mismatch| TransferError::Mismatch { node, mismatch })?;
     let cert = &theirs.cert;
     if theirs.node != node {
         Err(hello_error(node, "the Hello names another node (field `node`)"))
@@ -138,7 +140,7 @@ fn check(inner: &Inner, ours: &Hello, theirs: &Hello, node: NodeId) -> Result<()
         };
         Err(hello_error(node, reason))
     } else {
-        Ok(())
+        Ok(version)
     }
 }
 

@@ -6,6 +6,7 @@ use kernels::SlotReader;
 use protocol::block::SignedDigest;
 use protocol::card::BlobDigest;
 use protocol::id::NodeId;
+use protocol::trust::MemberCert;
 use protocol::wire::blocks::BlocksRequest;
 use protocol::wire::join::{JoinAnswer, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
@@ -28,6 +29,9 @@ pub trait Host: Send + Sync + 'static {
         exporter: [u8; 32],
         peer: SocketAddr,
     ) -> BoxFuture<'_, JoinAnswer>;
+
+    /// A node has shown a certificate of this cluster for its own key. It may have expired.
+    fn rejoin(&self, _cert: MemberCert) {}
 
     /// A member placed a request here. The stream ends when all senders of `answers` are dropped;
     /// it is cut when the future ends in a panic. When the peer goes away or cancels, the future

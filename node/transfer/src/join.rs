@@ -1,132 +1,44 @@
-//! `dn-join/1`: a stranger with a token becomes a member.
+//! `dn-join/1`: a stranger with a token becomes a member. `dn-rejoin/1`: a member shows its
+//! certificate to one that does not know it. This is the asking side of both.
 //!
-//! Both sides prove the token's secret over the TLS exporter of their own connection. A proof that
+//! In a join, both sides prove the token's secret over the TLS exporter of their own connection. A proof that
 //! is passed on by someone in the middle is worth nothing on the other connection, so neither side
 //! needs to know the other's key beforehand.
 
-use crate::accept::{CLOSE_BUSY, CLOSE_DOWN, CLOSE_MALFORMED};
+use crate::accept::{CLOSE_BUSY, CLOSE_DOWN};
 use crate::alpn::Alpn;
 use crate::config::Limits;
 use crate::dial::{Won, patience, race};
 use crate::error::JoinError;
-use crate::frame::{self, FrameError, FrameReader};
+use crate::frame::{self, FrameReader};
 use crate::hello::unix_now;
 use crate::quic;
 use crate::sockets::Sockets;
-use crate::stream::{Receiver, Stream};
+use crate::stream::Stream;
 use crate::tcp::{self, session::Cut};
 use crate::tls::{Identity, Rule, SERVER_NAME};
-use crate::transfer::Inner;
 use futures::stream;
 use protocol::hash::HASH_VERSION;
 use protocol::id::NodeId;
 use protocol::sign::Keypair;
-use protocol::trust::{JoinRole, JoinToken, cluster_of};
-use protocol::wire::handshake::VERSION;
+use protocol::trust::{JoinRole, JoinToken, MemberCert, cluster_of};
+use protocol::wire::handshake::VERSION_MIN;
 use protocol::wire::join::{
-    ANSWER_MAX, Admission, EXPORTER_LABEL, JoinAnswer, JoinRefusal, JoinRequest, REQUEST_MAX,
+    ANSWER_MAX, Admission, Credentials, EXPORTER_LABEL, JoinAnswer, JoinRefusal, JoinRequest,
 };
 use quinn::{Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-fn exporter(connection: &Connection) -> Result<[u8; 32], String> {
+pub(crate) fn exporter(connection: &Connection) -> Result<[u8; 32], String> {
     let mut bytes = [0u8; 32];
     connection
         .export_keying_material(&mut bytes, EXPORTER_LABEL, b"")
         .map_err(|_| "the TLS session has no exporter".to_owned())?;
     Ok(bytes)
-}
-
-/// Answers one stranger over QUIC: takes its one stream, and closes.
-pub(crate) async fn admit(inner: &Inner, connection: &Connection, peer: NodeId) {
-    let Ok(_permit) = inner.joins.try_acquire() else {
-        return connection.close(CLOSE_BUSY, b"too many nodes are joining");
-    };
-    let Ok(exporter) = exporter(connection) else {
-        return connection.close(CLOSE_MALFORMED, b"no exporter");
-    };
-    let accepting = tokio::time::timeout(inner.limits.first_frame, connection.accept_bi());
-    let answered = match accepting.await {
-        Ok(Ok(halves)) => {
-            let from = connection.remote_address();
-            answer(inner, &mut Stream::from(halves), peer, exporter, from).await
-        }
-        _ => false,
-    };
-    match answered {
-        true => connection.close(CLOSE_DOWN, b""),
-        false => connection.close(CLOSE_MALFORMED, b"invalid join request, or timeout"),
-    }
-}
-
-/// Answers one stranger over TLS-TCP. The connection is closed when this returns.
-pub(crate) async fn admit_over_tls(
-    inner: &Inner,
-    stream: &mut Stream,
-    peer: NodeId,
-    exporter: [u8; 32],
-    from: SocketAddr,
-) {
-    let Ok(_permit) = inner.joins.try_acquire() else {
-        let busy = JoinAnswer::Refused(JoinRefusal::Busy);
-        let step = inner.limits.first_frame;
-        let saying = async {
-            frame::write(&mut stream.send, &busy).await?;
-            stream.send.finish().await;
-            last_words(stream).await;
-            Ok::<_, FrameError>(())
-        };
-        let _ = tokio::time::timeout(step, saying).await;
-        return;
-    };
-    if answer(inner, stream, peer, exporter, from).await {
-        let _ = tokio::time::timeout(inner.limits.first_frame, last_words(stream)).await;
-    }
-}
-
-/// Waits until the joiner closes: closing first, with bytes of it unread, could take the answer
-/// away from it.
-async fn last_words(stream: &mut Stream) {
-    if let Receiver::Tls(recv) = &mut stream.recv {
-        while let Ok(Some(_)) = recv.chunk(REQUEST_MAX).await {}
-        recv.gone().await;
-    }
-}
-
-/// Reads the one frame of a stranger, asks the host, and answers. False when there was no proper
-/// frame.
-async fn answer(
-    inner: &Inner,
-    stream: &mut Stream,
-    peer: NodeId,
-    exporter: [u8; 32],
-    from: SocketAddr,
-) -> bool {
-    // Each step has its own bound, so that a stranger who delays holds its permit briefly.
-    let step = inner.limits.first_frame;
-    let Stream { send, recv } = stream;
-    let mut reader = FrameReader::new(recv);
-    let reading = reader.frame::<JoinRequest>(REQUEST_MAX);
-    let request = match tokio::time::timeout(step, reading).await {
-        // The key of the session is the one that asks: nobody joins in another's name.
-        Ok(Ok(request)) if request.node == peer => request,
-        _ => return false,
-    };
-    let answering = async {
-        let answer = inner.host.join(request, exporter, from).await;
-        frame::write(send, &answer).await?;
-        send.finish().await;
-        send.arrived().await;
-        Ok::<_, FrameError>(())
-    };
-    match tokio::time::timeout(step, answering).await {
-        Ok(Ok(())) => tracing::info!("answered the join request of {peer:?} from {from}"),
-        Ok(Err(e)) => tracing::info!("the join of {peer:?} from {from} failed: {e}"),
-        Err(_) => tracing::info!("the join of {peer:?} from {from} timed out"),
-    }
-    true
 }
 
 /// A joiner gives up on an address after this.
@@ -170,6 +82,49 @@ pub async fn join_over(
     keypair: &Keypair,
     within: Duration,
 ) -> Result<Admission, JoinError> {
+    let request = |exporter: &[u8; 32]| JoinRequest {
+        version: VERSION_MIN,
+        hash_version: HASH_VERSION,
+        token: token.fields.clone(),
+        proof: token.prove(JoinRole::Joiner, exporter),
+        node: keypair.node(),
+    };
+    let (answer, exporter) = exchange(sockets, addr, Alpn::Join, keypair, within, request).await?;
+    match answer {
+        JoinAnswer::Refused(refusal) => Err(refusal.into()),
+        JoinAnswer::Admitted(admission) => believe(addr, token, keypair, &exporter, *admission),
+    }
+}
+
+/// Shows this node's certificate to the member at `addr`, and returns that member's. It is signed by
+/// `issuer` but may have expired.
+pub async fn rejoin(
+    addr: SocketAddr,
+    keypair: &Keypair,
+    cert: &MemberCert,
+    issuer: &NodeId,
+    within: Duration,
+) -> Result<Credentials, JoinError> {
+    let sockets = Sockets::client(addr)
+        .map_err(|e| JoinError::Unreachable { addr, reason: e.to_string() })?;
+    let ours = |_: &[u8; 32]| Credentials { cert: cert.clone(), now: unix_now() };
+    let (theirs, _): (Credentials, _) =
+        exchange(&sockets, addr, Alpn::Rejoin, keypair, within, ours).await?;
+    match theirs.cert.is_genuine(issuer, cert.cluster) {
+        true => Ok(theirs),
+        false => Err(JoinError::FakeMember { addr, what: "the certificate's signature" }),
+    }
+}
+
+/// One request and its answer on a connection of their own; also returns the session's exporter.
+async fn exchange<R: Serialize, A: DeserializeOwned>(
+    sockets: &Sockets,
+    addr: SocketAddr,
+    alpn: Alpn,
+    keypair: &Keypair,
+    within: Duration,
+    request: impl FnOnce(&[u8; 32]) -> R,
+) -> Result<(A, [u8; 32]), JoinError> {
     let identity = Identity::new(keypair).map_err(JoinError::Identity)?;
     let unreachable = |reason: String| JoinError::Unreachable { addr, reason };
     let mut config = EndpointConfig::default();
@@ -179,17 +134,15 @@ pub async fn join_over(
         .map_err(|e| unreachable(e.to_string()))?;
     let mut told = "timed out waiting for an answer".to_owned();
     let asking = async {
-        let mut line = connect(&endpoint, &identity, sockets, addr, within, &mut told).await?;
-        let answer = ask(&mut line, addr, token, keypair.node()).await?;
+        let mut line =
+            connect(&endpoint, &identity, sockets, addr, alpn, within, &mut told).await?;
+        let request = request(&line.exporter);
+        let answer = ask(&mut line, addr, &request).await?;
         Ok((answer, line.exporter))
     };
     let outcome = tokio::time::timeout(within, asking).await;
     endpoint.close(CLOSE_DOWN, b"");
-    let (answer, exporter) = outcome.unwrap_or_else(|_| Err(unreachable(told)))?;
-    match answer {
-        JoinAnswer::Refused(refusal) => Err(refusal.into()),
-        JoinAnswer::Admitted(admission) => believe(addr, token, keypair, &exporter, *admission),
-    }
+    outcome.unwrap_or_else(|_| Err(unreachable(told)))
 }
 
 /// A session with the member, over one of the paths.
@@ -207,10 +160,11 @@ async fn connect(
     identity: &Identity,
     sockets: &Sockets,
     addr: SocketAddr,
+    alpn: Alpn,
     within: Duration,
     told: &mut String,
 ) -> Result<Line, JoinError> {
-    let client = |rule| identity.client(Alpn::Join, rule);
+    let client = |rule| identity.client(alpn, rule);
     let tls = client(Rule::Anyone).map_err(|e| JoinError::Identity(e.to_string()))?;
     let transport = Arc::new(quic::client_transport(&Limits::default()));
     let config = quic::client_config(tls, &transport).map_err(JoinError::Identity)?;
@@ -220,7 +174,7 @@ async fn connect(
     };
     let over_tls = async {
         let rule = Rule::Anyone;
-        let connected = tcp::connect(identity, &*sockets.tcp, Alpn::Join, rule, addr).await;
+        let connected = tcp::connect(identity, &*sockets.tcp, alpn, rule, addr).await;
         connected.inspect_err(|reason| told.clone_from(reason))
     };
     let patience = patience(JOIN_PATIENCE, within);
@@ -240,24 +194,16 @@ async fn connect(
     }
 }
 
-async fn ask(
+async fn ask<A: DeserializeOwned>(
     line: &mut Line,
     addr: SocketAddr,
-    token: &JoinToken,
-    node: NodeId,
-) -> Result<JoinAnswer, JoinError> {
-    let request = JoinRequest {
-        version: VERSION,
-        hash_version: HASH_VERSION,
-        token: token.fields.clone(),
-        proof: token.prove(JoinRole::Joiner, &line.exporter),
-        node,
-    };
+    request: &impl Serialize,
+) -> Result<A, JoinError> {
     let Stream { send, recv } = &mut line.stream;
     let exchange = async {
-        frame::write(send, &request).await?;
+        frame::write(send, request).await?;
         send.finish().await;
-        FrameReader::new(recv).frame::<JoinAnswer>(ANSWER_MAX).await
+        FrameReader::new(recv).frame(ANSWER_MAX).await
     };
     exchange.await.map_err(|e| {
         let closed = line.connection.as_ref().and_then(Connection::close_reason);
@@ -284,11 +230,14 @@ fn believe(
         (token.accepts(JoinRole::Member, exporter, &admission.proof), "its proof of the token"),
         (cluster_of(issuer) == cluster, "the token's cluster and issuer"),
         (admission.cert.node == keypair.node(), "the certificate's node"),
-        (admission.cert.is_valid(issuer, cluster, now), "the certificate's signature or validity"),
+        (admission.cert.is_genuine(issuer, cluster), "the certificate's signature"),
         (issuing.is_none_or(|node| node == *issuer), "the issuing key"),
     ];
     if let Some((_, what)) = checks.iter().find(|(holds, _)| !holds) {
         return Err(JoinError::FakeMember { addr, what });
+    }
+    if admission.cert.expires < now {
+        return Err(JoinError::Clocks { addr, ahead: now.apart(admission.cert.issued) });
     }
     admission.members.retain(|(cert, _)| cert.is_valid(issuer, cluster, now));
     Ok(admission)

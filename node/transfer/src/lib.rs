@@ -1,9 +1,10 @@
 //! Bytes between nodes: streams of placed requests, blocks between regions, and the join, over QUIC
 //! on one UDP port; where UDP is blocked, over TLS on the TCP port of the next number.
 //!
-//! * [`Transfer`] is the node's endpoint. It answers three protocols, told apart by ALPN:
-//!   `dn-serve/1` (a placed prompt out, its stream back), `dn-blocks/1` (blocks out of DRAM slots)
-//!   and `dn-join/1` (a stranger with a token).
+//! * [`Transfer`] is the node's endpoint. It answers several protocols, told apart by ALPN:
+//!   `dn-serve/1` (a placed prompt out, its stream back), `dn-blocks/1` (blocks out of DRAM slots),
+//!   `dn-blobs/1` (model cards), `dn-join/1` (a stranger with a token) and `dn-rejoin/1` (one with a
+//!   certificate).
 //! * [`Host`] is what the node supplies: who is a member, and the answers.
 //!
 //! Invariants. Members authenticate both ways by their ed25519 identity in the TLS handshake; a
@@ -33,6 +34,7 @@ mod paths;
 mod quic;
 mod serve;
 mod sockets;
+mod strangers;
 mod stream;
 mod tcp;
 mod throttle;
@@ -43,7 +45,7 @@ pub use alpn::Alpn;
 pub use config::{Limits, TransferConfig};
 pub use error::{JoinError, TransferError};
 pub use host::{Host, ReadBlock};
-pub use join::{join, join_over, join_within};
+pub use join::{join, join_over, join_within, rejoin};
 pub use paths::{PathStats, Via};
 pub use sockets::{BoxPipe, Pipe, Sockets, Tcp, tls_addr};
 pub use transfer::Transfer;

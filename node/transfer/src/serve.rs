@@ -18,6 +18,7 @@ use protocol::id::NodeId;
 use protocol::wire::FRAME_MAX;
 use protocol::wire::serve::{ServeAnswer, ServeAsk, ServeRequest};
 use quinn::VarInt;
+use std::borrow::Borrow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -35,9 +36,9 @@ pub(crate) const STREAM_MALFORMED: VarInt = VarInt::from_u32(2);
 pub(crate) const STREAM_FAILED: VarInt = VarInt::from_u32(3);
 
 /// Serves one stream of a member.
-pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, stream: &mut Stream) {
+pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, version: u16, stream: &mut Stream) {
     let Stream { send, recv } = stream;
-    let request = match read(inner, peer, send, recv).await {
+    let request = match read(inner, peer, version, send, recv).await {
         Ok(request) => request,
         Err(error) => {
             tracing::debug!("cannot read a request from {peer:?}: {error}");
@@ -67,13 +68,15 @@ pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, stream: &mut Stream
 async fn read(
     inner: &Arc<Inner>,
     peer: NodeId,
+    version: u16,
     send: &mut Sender,
     recv: &mut Receiver,
 ) -> Result<ServeRequest, FrameError> {
     let mut reader = FrameReader::new(&mut *recv);
     let frame = async |reader: &mut FrameReader<_>| {
-        let ask = reader.frame::<ServeAsk>(FRAME_MAX);
-        tokio::time::timeout(inner.limits.first_frame, ask).await.unwrap_or(Err(FrameError::Ended))
+        let bytes = tokio::time::timeout(inner.limits.first_frame, reader.bytes_or_end(FRAME_MAX));
+        let bytes = bytes.await.unwrap_or(Ok(None))?.ok_or(FrameError::Ended)?;
+        Ok::<_, FrameError>(ServeAsk::decode(&bytes, version)?)
     };
     let ask = frame(&mut reader).await?;
     if let Some(request) = inner.kept.whole(peer, ask) {
@@ -122,17 +125,18 @@ pub(crate) async fn ask(
     node: NodeId,
     request: &ServeRequest,
 ) -> Result<mpsc::Receiver<ServeAnswer>, TransferError> {
+    let version = open.version;
     let parcel = inner.sent.parcel(node, request);
     // A short one may have to be sent again.
     let whole = parcel.is_short().then(|| request.clone());
     let bytes = match &whole {
-        Some(_) => framed(&parcel.short(request), 0)?,
-        None => framed(&parcel.whole(request), length(request))?,
+        Some(_) => framed(&parcel.short(request), version)?,
+        None => framed(&parcel.whole(request), version)?,
     };
     open.stream.send.send(bytes.into()).await?;
     let (answers, waiting) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
-        let Open { stream: Stream { send, recv }, link } = &mut open;
+        let Open { stream: Stream { send, recv }, link, .. } = &mut open;
         recv.expect_signs_of_life(inner.limits.idle);
         let mut reader = FrameReader::new(&mut *recv);
         let (mut parcel, mut whole) = (parcel, whole);
@@ -150,7 +154,7 @@ pub(crate) async fn ask(
             match (end, whole.take()) {
                 (End::Unknown, Some(request)) => {
                     inner.sent.unknown(&mut parcel);
-                    let bytes = framed(&parcel.whole(&request), length(&request));
+                    let bytes = framed(&parcel.whole(&request), version);
                     let sent = match bytes {
                         Ok(bytes) => send.send(bytes.into()).await,
                         Err(error) => Err(error),
@@ -173,10 +177,9 @@ pub(crate) async fn ask(
     Ok(waiting)
 }
 
-/// A frame of about `length` bytes.
-fn framed<T: serde::Serialize>(value: &T, length: usize) -> Result<Vec<u8>, FrameError> {
-    let mut bytes = Vec::with_capacity(length);
-    frame::append(&mut bytes, value)?;
+fn framed(ask: &ServeAsk<impl Borrow<ServeRequest>>, version: u16) -> Result<Vec<u8>, FrameError> {
+    let mut bytes = Vec::with_capacity(length(ask.request.borrow()));
+    frame::append_with(&mut bytes, |out| ask.encode_onto(out, version))?;
     Ok(bytes)
 }
 

@@ -8,7 +8,7 @@ use crate::sockets::{BoxPipe, tls_addr};
 use crate::stream::{Receiver, Sender, Stream};
 use crate::tls::{self, Identity, Rule, SERVER_NAME};
 use crate::transfer::Inner;
-use crate::{blobs, blocks, clock, hello, join, serve};
+use crate::{blobs, blocks, clock, hello, serve, strangers};
 use protocol::id::NodeId;
 use protocol::wire::join::EXPORTER_LABEL;
 use rustls::pki_types::ServerName;
@@ -134,10 +134,10 @@ async fn handshake(
     };
     match opened.alpn {
         None => {}
-        Some(Alpn::Join) => {
+        Some(alpn @ (Alpn::Join | Alpn::Rejoin)) => {
             let (peer, exporter) = (opened.peer, opened.exporter);
             let mut stream = opened.split(&Cut::never());
-            join::admit_over_tls(&inner, &mut stream, peer, exporter, from).await;
+            strangers::answer_over_tls(&inner, &mut stream, alpn, peer, exporter, from).await;
         }
         Some(alpn) => member(&inner, opened, alpn, from).await,
     }
@@ -151,10 +151,11 @@ async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr
         return tracing::info!("rejected {peer:?}: it has too many TCP connections open");
     };
     let mut stream = opened.split(&Cut::never());
-    match hello::as_server(inner, &mut stream, peer).await {
-        Ok(()) => inner.paths.readmit(&peer),
+    let version = match hello::as_server(inner, &mut stream, peer).await {
+        Ok(version) => version,
         Err(e) => return tracing::info!("handshake with {peer:?} at {from} failed: {e}"),
-    }
+    };
+    inner.paths.readmit(&peer);
     let limits = &inner.limits;
     loop {
         let Stream { send: Sender::Tls(send), recv: Receiver::Tls(recv) } = &mut stream else {
@@ -169,7 +170,7 @@ async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr
         match alpn {
             Alpn::Blocks => blocks::answer(inner, peer, &mut stream).await,
             Alpn::Blobs => blobs::answer(inner, peer, &mut stream).await,
-            _ => serve::answer(inner, peer, &mut stream).await,
+            _ => serve::answer(inner, peer, version, &mut stream).await,
         }
     }
 }
@@ -188,9 +189,9 @@ pub(crate) async fn connect_member(
         .map_err(|reason| TransferError::Unreachable { node, reason })?;
     let mut stream = opened.split(cut);
     let asked = clock::now();
-    hello::as_client(inner, &mut stream, node).await?;
+    let version = hello::as_client(inner, &mut stream, node).await?;
     let rtt = clock::now().saturating_duration_since(asked);
-    let mut connection = pool::Connection { stream, rtt };
+    let mut connection = pool::Connection { stream, rtt, version };
     if !connection.ended_well(inner.limits.connect).await {
         let reason = "the peer disconnected after its Hello".to_owned();
         return Err(TransferError::Unreachable { node, reason });

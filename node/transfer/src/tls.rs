@@ -66,7 +66,7 @@ impl Identity {
     }
 
     /// For one connection in: its verifier lets a stranger pass when, and only when, the stranger
-    /// offered nothing but the join.
+    /// offered nothing but the join or the rejoin.
     pub(crate) fn server(&self, host: &Arc<dyn Host>) -> Result<rustls::ServerConfig, Error> {
         let joins = Arc::new(OnceLock::new());
         let rule = Rule::Served { joins: Arc::clone(&joins), host: Arc::clone(host) };
@@ -162,7 +162,8 @@ impl fmt::Debug for Door {
 impl ResolvesServerCert for Door {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let joins = hello.alpn().is_some_and(|mut offered| {
-            offered.next() == Some(Alpn::Join.name()) && offered.next().is_none()
+            matches!(offered.next().and_then(Alpn::from_name), Some(Alpn::Join | Alpn::Rejoin))
+                && offered.next().is_none()
         });
         self.joins.set(joins).ok()?;
         Some(Arc::clone(&self.key))

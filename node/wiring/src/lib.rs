@@ -56,6 +56,10 @@ pub enum Delivery {
     Publish(Published),
     /// Let a member in, and remember it.
     Allow(MemberCert),
+    /// Keep this node's renewed certificate.
+    Renewed(MemberCert),
+    /// Keep the site's new level.
+    Level(u16),
     /// A member can be reached there.
     Dial {
         /// Who.
@@ -76,12 +80,14 @@ pub enum Delivery {
     },
     /// A member's state, place or load changed.
     Member(Box<MemberView>),
-    /// Another live process has this node's identity: stop.
+    /// Another live process has this node's identity: stop, unless this one started before it.
     Twin {
         /// This life.
         ours: Incarnation,
         /// The other.
         theirs: Incarnation,
+        /// Where the other runs.
+        contact: Contact,
     },
     /// This node was heard of in a later life, with this counter: go beyond it.
     JumpPast(u64),
@@ -186,7 +192,9 @@ fn from_gossip(effect: gossip::Out) -> [Option<Delivery>; 3] {
         Out::Dial { node, contact } => one(Delivery::Dial { node, contact }),
         Out::Close(node) => one(Delivery::Hangup(node)),
         Out::Refused { node, reason } => one(Delivery::Incompatible { node, reason }),
-        Out::Twin { ours, theirs } => one(Delivery::Twin { ours, theirs }),
+        Out::Renewed(cert) => one(Delivery::Renewed(cert)),
+        Out::Level(level) => one(Delivery::Level(level)),
+        Out::Twin { ours, theirs, contact } => one(Delivery::Twin { ours, theirs, contact }),
         Out::JumpPast(counter) => one(Delivery::JumpPast(counter)),
     }
 }

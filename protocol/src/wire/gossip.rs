@@ -71,6 +71,8 @@ pub enum Direct {
     Buckets(Box<Buckets>),
     /// Not for the gossip machine: about replicated records.
     State(Box<StateFrame>),
+    /// The level of the sender's site. Since version 6.
+    Level(u16),
 }
 
 /// A message on the site's gossipsub topic.

@@ -6,8 +6,8 @@ use crate::trust::MemberCert;
 use serde::{Deserialize, Serialize};
 
 /// Newest version of the member protocols that this build speaks.
-pub const VERSION: u16 = 5;
-/// Oldest version that it still speaks: no release had an earlier one.
+pub const VERSION: u16 = 6;
+/// Oldest version that it still speaks: that of the last release.
 pub const VERSION_MIN: u16 = 5;
 
 /// What a member says first.

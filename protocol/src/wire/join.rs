@@ -1,11 +1,11 @@
-//! Frames of `dn-join/1`: the only bytes of a stranger that are ever parsed.
+//! Frames of `dn-join/1` and `dn-rejoin/1`: the only bytes of a stranger that are ever parsed.
 //!
-//! At most 4 KiB from a stranger, within 5 s, 16 at once. Both sides prove the token's secret over
-//! the TLS exporter, so that neither a relay nor a fake member learns anything.
+//! At most 4 KiB from a stranger, within 5 s, 16 at once. In a join both sides prove the token's
+//! secret over the TLS exporter, so that neither a relay nor a fake member learns anything.
 
 use crate::event::Contact;
 use crate::id::NodeId;
-use crate::trust::{MemberCert, TokenFields};
+use crate::trust::{MemberCert, TokenFields, UnixTime};
 use serde::{Deserialize, Serialize};
 
 /// Longest request of a stranger in bytes.
@@ -15,10 +15,20 @@ pub const ANSWER_MAX: usize = 1 << 20;
 /// Label of the TLS exporter.
 pub const EXPORTER_LABEL: &[u8] = b"dynamo-node join 1";
 
+/// What both sides say on `dn-rejoin/1`, where members that have lost each other prove that they
+/// belong.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Credentials {
+    /// For the key of the sender's TLS session.
+    pub cert: MemberCert,
+    /// The sender's clock, which decides whether the receiver's certificate has expired.
+    pub now: UnixTime,
+}
+
 /// A stranger asks to join.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JoinRequest {
-    /// Newest protocol version spoken.
+    /// Oldest wire version spoken: members refuse a version that they do not know.
     pub version: u16,
     /// Version of the prefix hash.
     pub hash_version: u16,
@@ -63,7 +73,9 @@ pub enum JoinRefusal {
     #[error("the join token is not valid for this cluster")]
     BadToken,
     /// Expired.
-    #[error("the join token has expired; make a new one with `dynamo-node token` on a member")]
+    #[error(
+        "the join token has expired by the member's clock; make a new one with `dynamo-node token`"
+    )]
     Expired,
     /// All uses spent at this member.
     #[error("the join token has been used up; make a new one with `dynamo-node token` on a member")]

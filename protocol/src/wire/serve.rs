@@ -9,7 +9,9 @@ use crate::event::EngineLoad;
 use crate::hash::PrefixHash;
 use crate::plan::Placed;
 use crate::prompt::{Prompt, Refusal, StreamItem};
+use crate::wire::{self, WireError, v5};
 use serde::{Deserialize, Serialize};
+use std::borrow::Borrow;
 
 /// The request.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
@@ -47,6 +49,29 @@ pub struct ServeAsk<R = ServeRequest> {
     pub keep_as: Option<Line>,
     /// The request.
     pub request: R,
+}
+
+impl<R: Borrow<ServeRequest>> ServeAsk<R> {
+    /// Appends its encoding in the `version` agreed with the target.
+    pub fn encode_onto(&self, out: &mut Vec<u8>, version: u16) -> Result<(), WireError> {
+        let (beginning, keep_as, request) = (self.beginning, self.keep_as, self.request.borrow());
+        if version == v5::VERSION {
+            let request = v5::downgrade(request)?;
+            return wire::encode_onto(out, &ServeAsk { beginning, keep_as, request });
+        }
+        wire::encode_onto(out, &ServeAsk { beginning, keep_as, request })
+    }
+}
+
+impl ServeAsk {
+    /// Decodes it from the `version` agreed with the sender.
+    pub fn decode(bytes: &[u8], version: u16) -> Result<Self, WireError> {
+        if version == v5::VERSION {
+            let ServeAsk { beginning, keep_as, request } = wire::decode(bytes)?;
+            return Ok(Self { beginning, keep_as, request: v5::upgrade(request) });
+        }
+        wire::decode(bytes)
+    }
 }
 
 /// The answer, frame by frame.

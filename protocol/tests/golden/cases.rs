@@ -6,10 +6,10 @@ use protocol::block::{
 };
 use protocol::card::{BlobDigest, ModelCard};
 use protocol::hash::{ClientSalt, HASH_VERSION, RoutingNamespace, Token};
-use protocol::trust::JoinRole;
+use protocol::trust::{JoinRole, UnixTime};
 use protocol::wire::blobs::{BlobHead, BlobRequest};
 use protocol::wire::blocks::{BlockHead, BlocksRequest};
-use protocol::wire::join::{Admission, JoinAnswer, JoinRefusal, JoinRequest};
+use protocol::wire::join::{Admission, Credentials, JoinAnswer, JoinRefusal, JoinRequest};
 use protocol::wire::{WireError, decode, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -93,6 +93,10 @@ fn join() -> Vec<Case> {
     };
     let plain = Admission { issuing_seed: None, members: Vec::new(), ..admission() };
     let mut cases = vec![value("join-request", request)];
+    cases.push(value(
+        "rejoin-credentials",
+        Credentials { cert: cert(bob()), now: UnixTime(1_790_000_000) },
+    ));
     cases.extend(numbered(
         "join-answer",
         vec![

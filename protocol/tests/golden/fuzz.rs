@@ -139,7 +139,7 @@ fn frames_of_other_protocols_are_refused() {
     };
     assert!(decode::<JoinRequest>(&bytes("handshake-hello")).is_err());
     assert!(decode::<Hello>(&bytes("join-request")).is_err());
-    assert!(decode::<JoinAnswer>(&bytes("serve-request")).is_err());
+    assert!(decode::<JoinAnswer>(&bytes("serve-ask")).is_err());
     assert!(decode::<ServeAsk>(&bytes("blocks-request")).is_err());
     assert!(decode::<ServeAnswer>(&bytes("gossip-direct-0-hello")).is_err());
     assert!(decode::<Published>(&bytes("gossip-direct-2-batches")).is_err());

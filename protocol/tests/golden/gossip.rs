@@ -61,5 +61,6 @@ fn direct() -> Vec<(&'static str, Direct)> {
         ("want-buckets", Direct::WantBuckets(Box::new(wanted()))),
         ("buckets", Direct::Buckets(Box::new(buckets()))),
         ("state", Direct::State(Box::new(StateFrame::Kept { op: 7 }))),
+        ("level", Direct::Level(6)),
     ]
 }

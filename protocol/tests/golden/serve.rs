@@ -1,10 +1,10 @@
 //! A placed request and its stream.
 
-use crate::cases::{Case, numbered, value};
+use crate::cases::{Case, Recode, numbered, value};
 use crate::values::{ann, bob, claim, load, prefix, target};
 use protocol::block::BlockClass;
 use protocol::constraint::{CallShape, Callable, Calls, Constraint, Form, Lead, Schema, TextForm};
-use protocol::controls::Controls;
+use protocol::controls::{Controls, Logprobs};
 use protocol::hash::{ClientSalt, GRANULE, Token};
 use protocol::id::{RequestId, SessionId, TenantId};
 use protocol::plan::{Estimate, Placed, Plan, Source};
@@ -13,6 +13,7 @@ use protocol::prompt::{
     Started, StreamItem,
 };
 use protocol::time::Span;
+use protocol::wire::WireError;
 use protocol::wire::serve::{Beginning, Line, ServeAnswer, ServeAsk, ServeRequest};
 
 fn tokens(from: u32, n: u32) -> Vec<Token> {
@@ -42,7 +43,7 @@ fn constraint() -> Constraint {
     Constraint { lead, form: Form::TextOrCalls(TextForm::JsonSchema(schema()), calls()) }
 }
 
-/// Everything that can be said in a request is said.
+/// Uses every field of version 5.
 fn full_prompt() -> Prompt {
     let claim = |start, end, class| RangeClaim { start, end, claim: claim(class) };
     Prompt {
@@ -132,23 +133,56 @@ pub(crate) fn short() -> ServeAsk {
     ServeAsk { beginning: Some(beginning), keep_as: None, request }
 }
 
+fn whole(request: ServeRequest) -> ServeAsk {
+    ServeAsk { beginning: None, keep_as: None, request }
+}
+
+fn with_controls() -> ServeRequest {
+    let mut request = request();
+    request.prompt.controls = Controls {
+        frequency_penalty: 0.5,
+        presence_penalty: -0.25,
+        repetition_penalty: Some(1.125),
+        logit_bias: vec![(Token(300), -100.0)],
+        logprobs: Some(5),
+        lora: Some("sql".into()),
+    };
+    request
+}
+
+fn encode(ask: &ServeAsk, version: u16) -> Result<Vec<u8>, WireError> {
+    let mut bytes = Vec::new();
+    ask.encode_onto(&mut bytes, version).map(|()| bytes)
+}
+
+fn in_version_5(name: &str, ask: &ServeAsk) -> Case {
+    let bytes = encode(ask, 5).unwrap();
+    assert_eq!(ServeAsk::decode(&bytes, 5).as_ref(), Ok(ask), "{name}");
+    let recode: Recode = |bytes| encode(&ServeAsk::decode(bytes, 5)?, 5);
+    Case { name: name.into(), bytes, recode: Some(recode) }
+}
+
+#[test]
+fn controls_travel_in_version_6_and_are_never_dropped_silently() {
+    let ask = whole(with_controls());
+    assert_eq!(encode(&ask, 5), Err(WireError::TooNew(5)));
+    assert_eq!(ServeAsk::decode(&encode(&ask, 6).unwrap(), 6), Ok(ask));
+}
+
 pub(crate) fn cases() -> Vec<Case> {
     let plan = Plan { sources: Vec::new(), ..placed().plan };
     let plain = Placed { plan, outcome: String::new() };
     let refused = Refusal::Busy { retry_after: Span::millis(1500) };
     let item = StreamItem::Tokens(tokens(100, 3));
+    let plain = ServeRequest { prompt: plain_prompt(), placed: plain, bounced: false };
     let mut cases = vec![
-        value("serve-request", request()),
-        value(
-            "serve-request-plain",
-            ServeRequest { prompt: plain_prompt(), placed: plain, bounced: false },
-        ),
-        value(
-            "serve-ask",
-            ServeAsk { beginning: None, keep_as: Some(Line(7)), request: request() },
-        ),
-        value("serve-ask-short", short()),
+        in_version_5("serve-ask", &ServeAsk { keep_as: Some(Line(7)), ..whole(request()) }),
+        in_version_5("serve-ask-plain", &whole(plain.clone())),
+        in_version_5("serve-ask-short", &short()),
+        value("serve-ask-v6", whole(with_controls())),
+        value("serve-ask-v6-plain", whole(plain)),
     ];
+    let logprobs = Logprobs { chosen: -0.5, top: vec![(Token(100), -0.5), (Token(7), -2.0)] };
     cases.extend(numbered(
         "serve-answer",
         vec![
@@ -167,6 +201,7 @@ pub(crate) fn cases() -> Vec<Case> {
             ("tokens", item),
             ("finished", StreamItem::Finished(finish(FinishReason::Length))),
             ("failed", StreamItem::Failed(Refusal::Gone)),
+            ("logprobs", StreamItem::Logprobs(vec![logprobs])),
         ],
     ));
     cases.extend(numbered(

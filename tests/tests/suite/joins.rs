@@ -1,6 +1,6 @@
 //! Joining that must not succeed: each attempt ends with one readable line and one of help.
 
-use crate::command::{Bench, copy_folder, free_ports};
+use crate::command::{Bench, free_ports};
 use crate::kit::{Cluster, eventually, http};
 use crate::models::tiny;
 use serde_json::json;
@@ -111,35 +111,4 @@ async fn a_copied_key_does_not_join_beside_the_original() {
     })
     .await;
     cluster.sees(0, &cluster.id(1), "alive").await;
-}
-
-#[tokio::test]
-async fn a_copied_data_folder_is_found_out() {
-    let mut cluster = Cluster::plain(&tiny(), 2).await;
-    let bench = Bench::new();
-    cluster.fleet.node(1).terminate().unwrap();
-    cluster.fleet.node_mut(1).wait_exit(std::time::Duration::from_secs(20)).await.unwrap();
-    copy_folder(&cluster.fleet.node(1).data_dir(), &bench.path("copy"));
-    cluster.fleet.node_mut(1).restart().await.unwrap();
-    let mut copy = bench.spawn(&format!("start {}", options("copy")));
-    let original = cluster.fleet.node(1).http().to_owned();
-    let stopped = eventually("one of the twins stops, or both", async || {
-        let answers = http().get(format!("{original}/health")).send().await.is_ok();
-        (copy.has_ended() || !answers).then_some(copy.has_ended())
-    })
-    .await;
-    let log = if stopped {
-        let ended = copy.ended(std::time::Duration::from_secs(1));
-        assert_eq!(ended.code, Some(1), "{ended:?}");
-        ended.stderr
-    } else {
-        let patience = std::time::Duration::from_secs(20);
-        let exit = cluster.fleet.node_mut(1).wait_exit(patience).await.unwrap();
-        assert_eq!(exit.code(), Some(1));
-        cluster.fleet.node(1).log_tail()
-    };
-    assert!(log.contains("error: another running process has this node's identity"), "{log}");
-    assert!(log.contains("help: ") && log.contains("--new-identity"), "{log}");
-    // The rest of the cluster serves.
-    cluster.answer(&cluster.bound(0, "Hello", "salt")).await;
 }

@@ -15,6 +15,7 @@ mod prompts;
 mod stream;
 
 mod access;
+mod clocks;
 mod closing;
 mod configuration;
 mod cost;
@@ -28,6 +29,7 @@ mod gone_clients;
 mod house;
 mod hub;
 mod inputs;
+mod isolation;
 mod joins;
 mod kept;
 mod keys;

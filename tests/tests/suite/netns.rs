@@ -119,8 +119,8 @@ impl Lab {
         run("nsenter", &format!("--target {} --net {command}", self.holder.0.id()))
     }
 
-    /// From now on, UDP that arrives at either side vanishes.
-    fn block_udp(&self) -> Result<(), String> {
+    /// From now on, packets that match one of the `ip rule` selectors vanish at either side.
+    fn block(&self, selectors: &[&str]) -> Result<(), String> {
         for (device, b) in [("va", false), ("vb", true)] {
             let run = |command: &str| match b {
                 false => run("ip", command),
@@ -129,7 +129,9 @@ impl Lab {
             // The rule for local addresses comes first of all; it must make room.
             run("rule add pref 10 lookup local")?;
             run("rule del pref 0")?;
-            run(&format!("rule add pref 1 iif {device} ipproto udp blackhole"))?;
+            for selector in selectors {
+                run(&format!("rule add pref 1 iif {device} {selector} blackhole"))?;
+            }
         }
         Ok(())
     }
@@ -246,6 +248,14 @@ impl Node {
         nodes.into_iter().find(|node| node["id"] == other.id.as_str()).unwrap_or_default()
     }
 
+    async fn warns(&self, words: &str) {
+        eventually(words, async || {
+            self.get("/admin/v1/status").await["warnings"].to_string().contains(words).then_some(())
+        })
+        .await;
+        assert!(std::fs::read_to_string(&self.log).unwrap().contains(words));
+    }
+
     /// How this node reaches another.
     async fn via(&self, other: &Self) -> String {
         self.view(other).await["path"]["via"].as_str().unwrap_or("nothing").to_owned()
@@ -295,7 +305,7 @@ async fn served_and_fetched(a: &Node, b: &Node, seed: u64) {
 #[test]
 fn behind_a_udp_block_nodes_join_serve_and_fetch() {
     in_namespaces("netns::behind_a_udp_block_nodes_join_serve_and_fetch", async |lab| {
-        lab.block_udp()?;
+        lab.block(&["ipproto udp"])?;
         let begun = Instant::now();
         let (a, b) = lab.pair("").await;
         println!("joined in {:?}", begun.elapsed());
@@ -323,7 +333,7 @@ fn a_udp_block_that_comes_later_is_got_around() {
         let (a, b) = lab.pair("").await;
         served_and_fetched(&a, &b, 3).await;
         assert_eq!((a.via(&b).await, b.via(&a).await), ("quic".into(), "quic".into()));
-        lab.block_udp()?;
+        lab.block(&["ipproto udp"])?;
         let blocked = Instant::now();
         eventually("requests get through again", async || {
             // Each direction finds out for itself.
@@ -382,6 +392,32 @@ fn a_wire_that_swallows_long_packets_delivers() {
         served_and_fetched(&a, &b, 6).await;
         assert!(swallowed("va") > 0, "the wire was as wide as the packets");
         assert_eq!((a.via(&b).await, b.via(&a).await), ("quic".into(), "quic".into()));
+        Ok(())
+    });
+}
+
+/// Case O2.
+#[test]
+fn a_blocked_gossip_port_is_named_on_both_sides() {
+    in_namespaces("netns::a_blocked_gossip_port_is_named_on_both_sides", async |lab| {
+        lab.block(&[&format!("to {A} ipproto tcp dport 7600")])?;
+        let (a, b) = (lab.start("a", "").await, lab.start("b", "").await);
+        a.warns(&format!("{A}:7600 over TCP")).await;
+        b.warns(&format!("at {A}:7600")).await;
+        b.warns("TCP port 7600 does not answer").await;
+        for node in [a, b] {
+            assert!(node.get("/health").await["alone"].is_string());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn blocked_transfer_ports_are_named() {
+    in_namespaces("netns::blocked_transfer_ports_are_named", async |lab| {
+        lab.block(&["ipproto udp", "ipproto tcp dport 7601 to 10.77.0.2"])?;
+        let (a, _b) = lab.pair("").await;
+        a.warns("requests and blocks cannot reach it on UDP port 7600 or TCP port 7601").await;
         Ok(())
     });
 }

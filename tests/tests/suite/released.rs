@@ -1,6 +1,6 @@
 //! This build and the last release: each opens the other's data folder, and they form one cluster.
 
-use crate::kit::{Cluster, PATIENCE, binary, with_config};
+use crate::kit::{Cluster, PATIENCE, binary, entry_only, eventually, with_config};
 use crate::models::tiny;
 use crate::prompts::text;
 use load::fleet::NodeOptions;
@@ -73,6 +73,46 @@ async fn old_and_new_nodes_join_each_other_and_share_requests_and_blocks() {
             let fetched = cluster.answer(&cluster.bound(1, &prompt, "salt")).await;
             assert!(fetched.cached.peer > cold.prompt_tokens / 2, "{order:?}: {fetched:?}");
             assert_eq!(fetched.token_ids, cold.token_ids, "{engine}, {order:?}");
+            let new = usize::from(*order[0] == old);
+            assert_eq!(cluster.view(new, &cluster.id(1 - new)).await["wire"], 5);
         }
     }
+}
+
+#[tokio::test]
+async fn penalties_go_to_new_nodes_and_are_not_reported_where_only_old_ones_serve() {
+    let Some(old) = released() else { return };
+    let nodes = vec![node(&old, "embedded"), node(&binary(), "embedded"), entry_only()];
+    let mut cluster = Cluster::start(&tiny(), nodes).await;
+    let body = json!({
+        "input": "Hello", "max_output_tokens": 8, "frequency_penalty": 1.5, "store": false,
+        "nvext": {"extra_fields": ["route"]},
+    });
+    for (server, applied) in [(1, 1.5), (0, 0.0)] {
+        for _ in 0..4 {
+            let (_, response) = cluster.post(2, "/v1/responses", &body).await;
+            assert_eq!(
+                response["nvext"]["route"]["serving_node"],
+                cluster.id(server),
+                "{response}"
+            );
+            assert_eq!(response["frequency_penalty"], applied);
+        }
+        cluster.fleet.node_mut(server).kill9().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_level_rises_when_the_last_old_node_is_gone_and_survives_a_restart() {
+    let Some(old) = released() else { return };
+    let new = with_config("[gossip]\nlevel_after_s = 0\n");
+    let mut cluster = Cluster::start(&tiny(), vec![node(&old, "embedded"), new]).await;
+    let wire = async |cluster: &Cluster| cluster.get(1, "/admin/v1/status").await["wire"].clone();
+    assert_eq!(wire(&cluster).await, json!({"version": 6, "min": 5, "level": 5}));
+    cluster.fleet.node(0).terminate().unwrap();
+    eventually("level 6", async || (wire(&cluster).await["level"] == 6).then_some(())).await;
+    cluster.fleet.node_mut(0).restart().await.unwrap();
+    cluster.fleet.node_mut(1).restart().await.unwrap();
+    cluster.sees(1, &cluster.id(0), "alive").await;
+    assert_eq!(wire(&cluster).await["level"], 6);
 }

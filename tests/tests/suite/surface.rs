@@ -27,7 +27,10 @@ async fn status_has_the_documented_shape() {
     let ended = bench.run(&format!("status --json --node {}", cluster.fleet.node(1).http()));
     assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""));
     let status: Value = serde_json::from_str(&ended.stdout).unwrap();
-    assert_eq!(keys(&status), ["cluster", "index", "nodes", "nvme", "records", "self"]);
+    assert_eq!(
+        keys(&status),
+        ["alone", "cluster", "index", "nodes", "nvme", "records", "self", "warnings", "wire"]
+    );
     assert_eq!(status["self"], cluster.id(1).as_str());
     assert_eq!(status["cluster"], cluster.fleet.node(0).cluster_id());
     assert_eq!(keys(&status["index"]), ["bytes", "entries", "lag_ms"]);
@@ -35,7 +38,18 @@ async fn status_has_the_documented_shape() {
     let nodes = status["nodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 2);
     for node in nodes {
-        let expected = ["blocks", "engines", "http", "id", "incarnation", "path", "site", "state"];
+        let expected = [
+            "address",
+            "blocks",
+            "engines",
+            "http",
+            "id",
+            "incarnation",
+            "path",
+            "site",
+            "state",
+            "wire",
+        ];
         assert_eq!(keys(node), expected);
         assert_eq!(keys(&node["blocks"]), ["dram", "gpu", "nvme"]);
         assert_eq!(node["state"], "alive");

@@ -338,43 +338,35 @@ fn a_hello_that_got_lost_is_said_again() {
 #[test]
 fn twins_are_told_and_a_past_life_is_not_one() {
     let ours = life(3);
-    let theirs = Incarnation { counter: 3, nonce: 1234 };
-    let mut bench = Bench::new();
-    let told = words(&bench.world, 0, theirs, 2);
-    let twin = Out::Twin { ours, theirs };
-    let beat = told.iter().find(|w| matches!(w, Out::Publish(_))).unwrap();
-    assert!(bench.give(frame_of(beat)).contains(&twin));
-    let mut bench = Bench::new();
-    let batch = told.iter().find(|w| matches!(w, Out::Learn(_))).unwrap();
-    assert!(bench.give(frame_of(batch)).contains(&twin));
-
-    // Late words of an earlier life, all at once: no twin, no jump. Of a later one: one jump.
-    let mut bench = Bench::new();
-    for word in words(&bench.world, 0, life(2), 6) {
-        assert!(bench.give(frame_of(&word)).is_empty());
-    }
-    let mut jumps = Vec::new();
-    for word in words(&bench.world, 0, life(8), 6) {
-        jumps.extend(bench.give(frame_of(&word)));
-    }
-    assert_eq!(jumps, [Out::JumpPast(8)]);
-
-    // Another life that goes on beating is a twin, whatever its counter.
-    for counter in [2, 8] {
+    // What comes of the words of another life that arrive `pause` apart and then end.
+    let verdicts = |theirs: Incarnation, pause: Span| {
         let mut bench = Bench::new();
         let mut out = Vec::new();
-        for word in words(&bench.world, 0, life(counter), 6) {
-            bench.now += Span::millis(300);
+        for word in words(&bench.world, 0, theirs, 8) {
+            bench.now += pause;
             out.extend(bench.give(frame_of(&word)));
+            bench.gossip.tick(bench.now, &mut out);
         }
-        let twins: Vec<&Out> = out.iter().filter(|o| matches!(o, Out::Twin { .. })).collect();
-        assert_eq!(twins, [&Out::Twin { ours, theirs: life(counter) }]);
+        bench.gossip.tick(bench.now + Span::secs(3), &mut out);
+        out.retain(|out| matches!(out, Out::Twin { .. } | Out::JumpPast(_)));
+        out
+    };
+    let equal = |nonce| Incarnation { counter: 3, nonce };
+    for (theirs, jump) in
+        [(life(2), None), (equal(1), None), (equal(999), Some(3)), (life(8), Some(8))]
+    {
+        let mut expected = Vec::from_iter(jump.map(Out::JumpPast));
+        assert_eq!(verdicts(theirs, Span::ZERO), expected, "late words of {theirs:?}");
+        expected.insert(0, Out::Twin { ours, theirs, contact: contact(0) });
+        assert_eq!(verdicts(theirs, Span::millis(250)), expected, "{theirs:?} runs");
     }
     // A stranger cannot make a node stop.
     let mut bench = Bench::new();
-    let mut forged = batch_of(batch);
-    forged = forged.sign(&keypair(1));
-    assert!(bench.direct(1, Direct::Batches(vec![forged])).is_empty());
+    let told = words(&bench.world, 0, life(8), 2);
+    let batch = told.iter().find(|w| matches!(w, Out::Learn(_))).unwrap();
+    let mut out = bench.direct(1, Direct::Batches(vec![batch_of(batch).sign(&keypair(1))]));
+    bench.gossip.tick(bench.now + Span::secs(3), &mut out);
+    assert!(!out.contains(&Out::JumpPast(8)));
 }
 
 #[test]

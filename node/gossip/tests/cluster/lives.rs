@@ -46,7 +46,7 @@ fn a_node_whose_disk_came_back_from_the_past_jumps_past_itself() {
     world.run_until(Span::secs(6), |w| w.converged() && w.all_alive());
     world.kill(1, true);
     world.restart(1, 5);
-    world.churn(Span::secs(1), 1);
+    world.churn(Span::secs(5), 1);
     world.run_until(Span::secs(8), |w| w.converged() && w.all_alive());
     let jumps = world.nodes[1].said.iter().filter(|(_, out)| *out == Out::JumpPast(9)).count();
     assert_eq!(jumps, 1);

@@ -102,6 +102,7 @@ fn only_lives_that_are_over_are_forgotten() {
         node,
         incarnation: life(1, 9),
         state,
+        version: None,
         contact: Default::default(),
         engines: Vec::new(),
         owed_bytes: 0,

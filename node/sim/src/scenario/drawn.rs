@@ -85,5 +85,11 @@ impl Scenario {
             faults.disk_full_blocks = self.cluster.nvme_slots / 2;
         }
         faults.dram_flips_per_minute = if dice.share(0.4) { 60.0 * dice.unit() } else { 0.0 };
+        if dice.share(0.2) {
+            faults.older_nodes = dice.between(1, 3) as u32;
+            faults.upgrades_per_minute = 120.0 * dice.unit();
+            faults.downgrades_per_minute = 10.0 * dice.unit();
+            self.cluster.level_after_s = 3;
+        }
     }
 }

@@ -71,6 +71,12 @@ pub struct Faults {
     /// Nodes whose handshake names a newer protocol version than the others speak, with the present
     /// one as the oldest (0).
     pub newer_nodes: u32,
+    /// Nodes that begin with the last release (0).
+    pub older_nodes: u32,
+    /// Nodes that are restarted with this release, if they had the last one (0).
+    pub upgrades_per_minute: f64,
+    /// Nodes that are restarted with the last release, until the level has risen (0).
+    pub downgrades_per_minute: f64,
 }
 
 /// A kind of fault: its name, and how to turn it off.
@@ -119,12 +125,16 @@ impl Faults {
             ("dram_flips", |f| f.dram_flips_per_minute = 0.0),
             ("disk_full", |f| f.disk_full_blocks = 0),
             ("newer_nodes", |f| f.newer_nodes = 0),
+            ("older_nodes", |f| f.older_nodes = 0),
+            ("upgrades", |f| f.upgrades_per_minute = 0.0),
+            ("downgrades", |f| f.downgrades_per_minute = 0.0),
         ]
     }
 
     pub(super) fn check(&self, nodes: u32) -> Result<(), ScenarioError> {
         within("faults.liars", self.liars, 0, nodes, "at most the number of nodes")?;
         within("faults.newer_nodes", self.newer_nodes, 0, nodes, "at most the number of nodes")?;
+        within("faults.older_nodes", self.older_nodes, 0, nodes, "at most the number of nodes")?;
         within("faults.cut_max_s", self.cut_max_s, 0, 3600, "0 to 3600")?;
         within("faults.freeze_max_ms", self.freeze_max_ms, 0, 60_000, "0 to 60000")?;
         within("faults.late_writes_ms", self.late_writes_ms, 0, 60_000, "0 to 60000")?;
@@ -154,6 +164,8 @@ impl Faults {
             ("faults.engine_deaths_per_minute", self.engine_deaths_per_minute),
             ("faults.twins_per_minute", self.twins_per_minute),
             ("faults.rollbacks_per_minute", self.rollbacks_per_minute),
+            ("faults.upgrades_per_minute", self.upgrades_per_minute),
+            ("faults.downgrades_per_minute", self.downgrades_per_minute),
             ("faults.forgeries_per_minute", self.forgeries_per_minute),
             ("faults.disk_flips_per_minute", self.disk_flips_per_minute),
             ("faults.dram_flips_per_minute", self.dram_flips_per_minute),

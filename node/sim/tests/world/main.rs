@@ -72,3 +72,18 @@ fn fifty_nodes_in_bad_weather() {
     scenario.faults.topic_loss = 0.01;
     fine(&scenario, 11);
 }
+
+#[test]
+fn a_cluster_serves_through_an_upgrade_and_a_rollback() {
+    let outcome = |scenario: &Scenario| {
+        let figures = fine(scenario, 2).figures;
+        assert!(figures["requests_served"] > 0.8 * figures["requests_asked"], "{figures:?}");
+        (figures["nodes_older"] as u32, figures["level_least"] as u32)
+    };
+    let mut scenario = Scenario::parse(include_str!("../../scenarios/upgrade.toml")).unwrap();
+    assert_eq!(outcome(&scenario), (0, 6));
+    (scenario.faults.older_nodes, scenario.faults.upgrades_per_minute) = (1, 0.0);
+    assert_eq!(outcome(&scenario), (1, 5), "one old node holds the level");
+    scenario.faults.downgrades_per_minute = 60.0;
+    assert_eq!(outcome(&scenario), (5, 5));
+}

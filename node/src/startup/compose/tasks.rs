@@ -7,12 +7,15 @@ use crate::clock::Clock;
 use crate::fault::Fault;
 use crate::node::Node;
 use crate::rim;
-use crate::startup::put;
+use crate::startup::reconnect::Search;
+use crate::startup::{duplicate, put};
 use crate::switchboard::{FetchOrder, News};
 use protocol::event::MemberState;
 use protocol::id::{EngineId, Incarnation, NodeId};
 use protocol::op::EngineEvent;
+use protocol::trust::MemberCert;
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -20,22 +23,21 @@ use wiring::Input;
 
 /// Between two reports of load to the gossip machine.
 const REPORT_EVERY: Duration = Duration::from_millis(200);
-/// Between two looks at the wall clock and the certificate.
-const WALL_EVERY: Duration = Duration::from_secs(20);
+/// Between two looks at the wall clock, by which certificates are renewed and expire.
+const WALL_EVERY: Duration = Duration::from_secs(2);
 
 /// Starts them all; they end when the node stops.
 pub(super) fn start(
-    node: &Arc<Node>,
-    rim_commands: mpsc::Sender<rim::Command>,
+    search: Search,
     happened: mpsc::Receiver<rim::Happened>,
     news: mpsc::UnboundedReceiver<News>,
     fetches: mpsc::UnboundedReceiver<FetchOrder>,
     events: Vec<(EngineId, mpsc::Receiver<EngineEvent>)>,
 ) {
+    let (node, rim_commands) = (&search.node.clone(), search.rim.clone());
     node.board.send(Input::Gossip(gossip::In::WallClock(Clock::unix())));
     for known in node.roster.all() {
         if known.cert.node != node.id {
-            let _ = rim_commands.try_send(rim::Command::Allow(known.cert.node));
             node.board.send(Input::Gossip(gossip::In::Known {
                 cert: known.cert,
                 contact: known.contact,
@@ -54,6 +56,7 @@ pub(super) fn start(
     spawn(node, follow_news(node.clone(), rim_commands, news));
     spawn(node, actors::fetch::run(node.clone(), fetches));
     spawn(node, catalog::run(node.clone()));
+    spawn(node, search.run());
     spawn(node, report(node.clone()));
     spawn(node, watch_wall_clock(node.clone()));
     spawn(node, watch_machines(node.clone()));
@@ -136,6 +139,8 @@ async fn follow_news(
                     let _ = rim.send(rim::Command::Contact(member, view.contact.clone())).await;
                     remember(&node, &member).await;
                 }
+                let old = view.contact.site == node.config.node.site
+                    && view.version.is_some_and(|v| v < node.level.load(Ordering::Relaxed));
                 let now = (view.incarnation, view.state);
                 let (before, other_models) = {
                     let mut views = node.views.write().unwrap_or_else(PoisonError::into_inner);
@@ -147,13 +152,15 @@ async fn follow_news(
                     node.relist();
                 }
                 if member != node.id && before != Some(now) {
+                    if old && now.1 == MemberState::Alive {
+                        tracing::warn!(peer = %member.short(), "a member is below the site's level; upgrade it");
+                    }
                     keep_path(&node, member, before, now);
                 }
             }
-            News::Twin(theirs) => node.fail(Fault::new(
-                format!("another running process has this node's identity (its boot counter is {})", theirs.counter),
-                "two processes run on copies of one data folder: stop one and start it with --new-identity",
-            )),
+            News::Twin(theirs, contact) => duplicate::found(&node, theirs, &contact),
+            News::Renewed(cert) => on_disk(&node, move |node| keep_cert(node, *cert)).await,
+            News::Level(level) => on_disk(&node, move |node| keep_level(node, level)).await,
             News::JumpPast(counter) => jump_past(&node, counter),
         }
     }
@@ -193,9 +200,33 @@ fn keep_path(
 
 async fn remember(node: &Arc<Node>, member: &protocol::id::NodeId) {
     let Some(known) = node.roster.get(member) else { return };
+    on_disk(node, move |node| node.remember(&known)).await;
+}
+
+/// Runs work that syncs to disk, which must not block an async thread.
+async fn on_disk(node: &Arc<Node>, work: impl FnOnce(&Node) + Send + 'static) {
     let node = node.clone();
-    // RocksDB syncs to disk here: not on an async thread.
-    let _ = tokio::task::spawn_blocking(move || node.remember(&known)).await;
+    let _ = tokio::task::spawn_blocking(move || work(&node)).await;
+}
+
+fn keep_cert(node: &Node, cert: MemberCert) {
+    let mut membership = node.membership();
+    membership.cert = cert.clone();
+    match put(&node.records, "cluster", b"self", &membership) {
+        Ok(()) => tracing::info!("this node's certificate was renewed"),
+        Err(error) => tracing::warn!(%error, "the renewed certificate could not be saved"),
+    }
+    node.roster.admit(cert);
+    node.transfer.set_hello(node.hello(&membership));
+    *node.membership.write().unwrap_or_else(PoisonError::into_inner) = membership;
+}
+
+fn keep_level(node: &Node, level: u16) {
+    if let Err(error) = put(&node.records, "cluster", b"level", &level) {
+        return tracing::warn!(%error, "the site's level could not be saved");
+    }
+    node.level.store(level, Ordering::Relaxed);
+    tracing::info!("the site's level rose to {level}: all its members speak this wire version");
 }
 
 /// The data folder was restored from an older copy: go beyond what others remember of this node.
@@ -219,7 +250,7 @@ async fn report(node: Arc<Node>) {
         let blocks = crate::status::blocks(&node).await;
         node.board.send(Input::Gossip(gossip::In::Report {
             engines: node.engine_reports(),
-            owed_bytes: node.owed.load(std::sync::atomic::Ordering::Relaxed),
+            owed_bytes: node.owed.load(Ordering::Relaxed),
             blocks,
             draining: node.is_draining(),
         }));
@@ -238,17 +269,6 @@ async fn watch_wall_clock(node: Arc<Node>) {
     let mut every = tokio::time::interval(WALL_EVERY);
     loop {
         every.tick().await;
-        let now = Clock::unix();
-        node.board.send(Input::Gossip(gossip::In::WallClock(now)));
-        let mut membership = node.membership();
-        if membership.renew(now) {
-            if let Err(error) = put(&node.records, "cluster", b"self", &membership) {
-                tracing::warn!(%error, "the renewed certificate could not be saved");
-                continue;
-            }
-            node.transfer.set_hello(node.hello(&membership));
-            node.board.send(Input::Gossip(gossip::In::Admitted(membership.cert.clone())));
-            *node.membership.write().unwrap_or_else(PoisonError::into_inner) = membership;
-        }
+        node.board.send(Input::Gossip(gossip::In::WallClock(Clock::unix())));
     }
 }

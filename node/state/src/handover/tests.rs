@@ -18,6 +18,7 @@ fn member(n: u8, state: MemberState) -> In {
         node: node(n),
         incarnation: Incarnation { counter: 1, nonce: 0 },
         state,
+        version: None,
         contact: Default::default(),
         engines: Vec::new(),
         owed_bytes: 0,

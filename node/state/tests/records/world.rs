@@ -144,6 +144,7 @@ impl World {
             node: node(other),
             incarnation: Incarnation { counter, nonce: 0 },
             state,
+            version: None,
             contact: Default::default(),
             engines: Vec::new(),
             owed_bytes: 0,

@@ -15,6 +15,8 @@ pub(crate) struct Connection {
     pub(crate) stream: Stream,
     /// Round trip of its Hello.
     pub(crate) rtt: Duration,
+    /// The agreed wire version.
+    pub(crate) version: u16,
 }
 
 impl Connection {

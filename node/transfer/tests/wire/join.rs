@@ -137,11 +137,6 @@ async fn a_fake_member_is_not_believed() {
         admission.cert = MemberCert::issue(&other, cluster.id(), node, vec![], now());
     })
     .await;
-    fake("certificate", |admission, cluster| {
-        let (node, long_ago) = (admission.cert.node, UnixTime(1));
-        admission.cert = MemberCert::issue(&cluster.issuing, cluster.id(), node, vec![], long_ago);
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -232,4 +227,18 @@ async fn the_proof_is_bound_to_its_session_and_role() {
     };
     let answer = exchange(&connection, &request).await.unwrap();
     assert!(matches!(answer, JoinAnswer::Refused(JoinRefusal::BadToken)));
+}
+
+#[tokio::test]
+async fn a_rejoin_needs_this_clusters_certificate_for_the_own_key() {
+    let cluster = Cluster::new(1);
+    let member = cluster.node(2);
+    let rejoin = async |cert: MemberCert| {
+        transfer::rejoin(member.addr, &stranger(), &cert, &cluster.issuing.node(), PATIENCE).await
+    };
+    assert_eq!(rejoin(cluster.cert(stranger().node())).await.unwrap().cert.node, member.id);
+    let forged = MemberCert::issue(&stranger(), cluster.id(), stranger().node(), vec![], now());
+    for cert in [forged, cluster.cert(member.id), Cluster::new(9).cert(stranger().node())] {
+        assert!(matches!(rejoin(cert).await, Err(JoinError::Broken { .. })));
+    }
 }

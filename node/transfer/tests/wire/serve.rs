@@ -146,3 +146,24 @@ async fn a_restarted_node_is_reached_without_waiting() {
     assert!(timeout(PATIENCE, answers.recv()).await.unwrap().is_some());
     drop(again);
 }
+
+#[tokio::test]
+async fn each_connection_uses_the_version_agreed_on_it() {
+    for udp in [true, false] {
+        let cluster = Cluster::new(1);
+        let [a, b, old] = [(2, 6), (3, 6), (4, 5)].map(|(seed, version)| {
+            let mut config = TransferConfig { udp, ..cluster.config(seed) };
+            config.hello.version = version;
+            cluster.node_with(config)
+        });
+        let plain = request("m", 1);
+        let mut penalised = plain.clone();
+        penalised.prompt.controls.frequency_penalty = 1.0;
+        for (from, to, request) in [(&a, &old, &plain), (&old, &a, &plain), (&a, &b, &penalised)] {
+            let mut answers = from.transfer.serve(to.id, &[to.addr], request).await.unwrap();
+            assert!(timeout(PATIENCE, answers.recv()).await.unwrap().is_some());
+        }
+        let error = a.transfer.serve(old.id, &[old.addr], penalised).await.unwrap_err();
+        assert!(error.to_string().contains("wire version 5"), "{error}");
+    }
+}

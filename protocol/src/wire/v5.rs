@@ -1,0 +1,73 @@
+//! Translations to and from wire version 5 (release 7366b15). Its prompts have no controls; all its
+//! other frames are also valid in version 6.
+
+use super::{WireError, serve};
+use crate::constraint::Constraint;
+use crate::controls::Controls;
+use crate::hash::{ClientSalt, PrefixHash, Token};
+use crate::id::{RequestId, SessionId, TenantId};
+use crate::plan::Placed;
+use crate::prompt::{Hints, Limits, Prompt, Sampling};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+pub(super) const VERSION: u16 = 5;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct ServeRequest {
+    id: RequestId,
+    model: String,
+    tenant: TenantId,
+    session: Option<SessionId>,
+    #[serde(with = "super::packed::tokens")]
+    tokens: Arc<Vec<Token>>,
+    #[serde(with = "super::packed::names")]
+    prefix: Arc<Vec<PrefixHash>>,
+    salt: Option<ClientSalt>,
+    sampling: Sampling,
+    limits: Limits,
+    constraint: Option<Constraint>,
+    hints: Hints,
+    placed: Placed,
+    bounced: bool,
+}
+
+pub(super) fn downgrade(request: &serve::ServeRequest) -> Result<ServeRequest, WireError> {
+    let serve::ServeRequest { prompt, placed, bounced } = request.clone();
+    if prompt.controls.version() > VERSION {
+        return Err(WireError::TooNew(VERSION));
+    }
+    Ok(ServeRequest {
+        id: prompt.id,
+        model: prompt.model,
+        tenant: prompt.tenant,
+        session: prompt.session,
+        tokens: prompt.tokens,
+        prefix: prompt.prefix,
+        salt: prompt.salt,
+        sampling: prompt.sampling,
+        limits: prompt.limits,
+        constraint: prompt.constraint,
+        hints: prompt.hints,
+        placed,
+        bounced,
+    })
+}
+
+pub(super) fn upgrade(old: ServeRequest) -> serve::ServeRequest {
+    let prompt = Prompt {
+        id: old.id,
+        model: old.model,
+        tenant: old.tenant,
+        session: old.session,
+        tokens: old.tokens,
+        prefix: old.prefix,
+        salt: old.salt,
+        sampling: old.sampling,
+        limits: old.limits,
+        constraint: old.constraint,
+        hints: old.hints,
+        controls: Controls::default(),
+    };
+    serve::ServeRequest { prompt, placed: old.placed, bounced: old.bounced }
+}

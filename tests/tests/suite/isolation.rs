@@ -1,0 +1,156 @@
+//! Members that lose each other: they say so, and they find each other again.
+
+use crate::command::{Bench, Process, copy_folder, ports};
+use crate::kit::{PATIENCE, eventually, http};
+use serde_json::Value;
+
+/// A machine whose node is started and stopped by hand. It runs the mock engine.
+pub(crate) struct Machine<'a> {
+    bench: &'a Bench,
+    name: &'static str,
+    ports: (u16, u16),
+    pub(crate) variables: Vec<(&'static str, String)>,
+}
+
+impl<'a> Machine<'a> {
+    /// `name` is its data folder. Each call gives other addresses.
+    pub(crate) fn new(bench: &'a Bench, name: &'static str) -> Self {
+        Self { bench, name, ports: ports(), variables: Vec::new() }
+    }
+
+    pub(crate) fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.ports.1)
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.ports.0)
+    }
+
+    /// The command with which others join it.
+    pub(crate) fn join(&self) -> String {
+        format!("join {} --token-file {}/join-token", self.address(), self.name)
+    }
+
+    pub(crate) fn spawn(&self, command: &str) -> Process {
+        let (name, http, address) = (self.name, self.ports.0, self.address());
+        let line = format!(
+            "{command} --engine mock --data-dir {name} --http 127.0.0.1:{http} --listen {address}"
+        );
+        let variables: Vec<_> =
+            self.variables.iter().map(|(name, v)| (*name, v.as_str())).collect();
+        self.bench.spawn_with(&line.split(' ').collect::<Vec<_>>(), &variables)
+    }
+
+    /// Runs `start` or `join` until it is ready.
+    pub(crate) async fn run(&self, command: &str) -> Process {
+        let mut process = self.spawn(command);
+        eventually("the node is ready", async || {
+            assert!(!process.has_ended(), "{}", process.stderr());
+            process.stdout().starts_with("ready ").then_some(())
+        })
+        .await;
+        process
+    }
+
+    pub(crate) async fn get(&self, path: &str) -> Option<Value> {
+        http().get(self.url() + path).send().await.ok()?.json().await.ok()
+    }
+
+    /// Waits until each sees the other serve at its address, and neither warns.
+    pub(crate) async fn meets(&self, other: &Self) {
+        for (at, of) in [(self, other), (other, self)] {
+            eventually(&format!("{} sees {}", at.name, of.name), async || {
+                let status = at.get("/admin/v1/status").await?;
+                let view =
+                    status["nodes"].as_array()?.iter().find(|n| n["address"] == of.address())?;
+                let serves = view["state"] == "alive" && view["engines"][0].is_object();
+                (serves && status["warnings"][0].is_null()).then_some(())
+            })
+            .await;
+        }
+    }
+
+    /// Waits until its status says that it is alone, with these words.
+    pub(crate) async fn is_alone(&self, words: &str) {
+        eventually(&format!("{} is alone: {words}", self.name), async || {
+            let status = self.get("/admin/v1/status").await?;
+            (status["alone"] == true && status["warnings"].to_string().contains(words))
+                .then_some(())
+        })
+        .await;
+    }
+}
+
+/// Case O1, for copies whose boot counter is behind, equal and ahead of the original's.
+#[tokio::test]
+async fn a_copy_stays_out_however_often_it_is_restarted() {
+    let bench = Bench::new();
+    let [first, original] = ["first", "original"].map(|name| Machine::new(&bench, name));
+    let copy = |name| copy_folder(&bench.path("original"), &bench.path(name));
+    let _first = first.run("start").await;
+    for name in ["behind", "equal"] {
+        drop(original.run(&first.join()).await);
+        copy(name);
+    }
+    let mut running = original.run(&first.join()).await;
+    first.meets(&original).await;
+    copy("ahead");
+    for name in ["behind", "equal", "ahead"] {
+        let copy = Machine::new(&bench, name);
+        let ended = copy.spawn(&first.join()).ended(PATIENCE);
+        assert_eq!(ended.code, Some(1), "{ended:?}");
+        for _ in 0..2 {
+            let again = copy.spawn(&first.join()).ended(PATIENCE);
+            again.refused_with(1, &["has this node's identity", &original.address()]);
+        }
+        first.meets(&original).await;
+        assert!(!running.has_ended(), "{}", running.stderr());
+    }
+    let copy = Machine::new(&bench, "equal");
+    drop(copy.run(&format!("{} --new-identity", first.join())).await);
+    let _copy = copy.run("start").await;
+    copy.meets(&original).await;
+}
+
+/// Case O3.
+#[tokio::test]
+async fn nodes_that_all_moved_say_what_they_tried_until_one_is_told_a_new_address() {
+    let bench = Bench::new();
+    let [old_a, old_b, a, b] = ["a", "b", "a", "b"].map(|name| Machine::new(&bench, name));
+    let running = (old_a.run("start").await, old_b.run(&old_a.join()).await);
+    old_a.meets(&old_b).await;
+    assert_eq!(old_a.get("/health").await.unwrap().to_string(), r#"{"status":"ready"}"#);
+    drop(running);
+
+    let _a = a.run("start").await;
+    let lost = b.run("join gone.invalid:7600").await;
+    a.is_alone(&old_b.address()).await;
+    b.is_alone("cannot look up gone.invalid").await;
+    assert!(b.get("/health").await.unwrap()["alone"].is_string());
+    let tried = format!("at {}, TCP port {} fails", old_a.address(), old_a.ports.1);
+    assert!(lost.stderr().contains(&tried), "{}", lost.stderr());
+    drop(lost);
+
+    let _b = b.run(&a.join()).await;
+    a.meets(&b).await;
+    assert!(a.get("/health").await.unwrap()["alone"].is_null());
+}
+
+/// Case O4.
+#[tokio::test]
+async fn a_member_that_a_restored_backup_does_not_know_gets_back_in() {
+    let bench = Bench::new();
+    let [a, b] = ["a", "b"].map(|name| Machine::new(&bench, name));
+    drop(a.run("start").await);
+    copy_folder(&bench.path("a"), &bench.path("backup"));
+    let before = a.run("start").await;
+    let _b = b.run(&a.join()).await;
+    a.meets(&b).await;
+    drop(before);
+    std::fs::remove_dir_all(bench.path("a")).unwrap();
+    std::fs::rename(bench.path("backup"), bench.path("a")).unwrap();
+
+    b.is_alone(&a.address()).await;
+    let _a = a.run("start").await;
+    b.meets(&a).await;
+}
