@@ -70,6 +70,8 @@ pub(crate) struct HttpConfig {
     pub(crate) idle_s: u64,
     /// How long stored responses are kept.
     pub(crate) responses_h: u64,
+    /// Lines that are left out of prompts because they change in every call.
+    pub(crate) volatile_lines: frontend::VolatileLines,
 }
 
 impl HttpConfig {
@@ -194,6 +196,7 @@ impl Default for HttpConfig {
             max_body_mib: 32,
             idle_s: 60,
             responses_h: 720,
+            volatile_lines: frontend::VolatileLines::default(),
         }
     }
 }

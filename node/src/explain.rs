@@ -8,7 +8,8 @@ impl Node {
     /// Explains the placement of a chat or messages body; nothing is served.
     pub(crate) async fn explain(self: &Arc<Self>, body: Value) -> Result<Value, String> {
         let view = Arc::new(crate::cluster::View(self.clone()));
-        let prompt = frontend::prompt_of(view, body).await?;
+        let volatile = self.config.http.volatile_lines.clone();
+        let prompt = frontend::prompt_of(view, body, volatile).await?;
         let explanation = router::explain(
             &self.placement.index,
             &self.placement.loads,

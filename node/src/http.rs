@@ -86,6 +86,7 @@ impl Listeners {
             body_bytes: node.config.http.max_body_mib as usize * (1 << 20),
             body_silence: Duration::from_secs(node.config.http.idle_s),
             responses_ttl: Duration::from_secs(node.config.http.responses_h * 3600),
+            volatile_lines: node.config.http.volatile_lines.clone(),
             ..frontend::Limits::default()
         };
         let open = Router::new().route("/metrics", get(metrics)).with_state(node.clone());

@@ -14,6 +14,7 @@ use crate::prompt::session::Session;
 use crate::prompt::{self, Who};
 use crate::stream::{Ending, Piece, Reason};
 use model::Message;
+use protocol::controls::Controls;
 use protocol::hash::RoutingKey;
 use protocol::id::{RequestId, TenantId};
 use protocol::prompt::StreamItem;
@@ -61,6 +62,7 @@ impl Ahead {
     /// Takes a piece of the answer.
     pub(crate) fn piece(&mut self, piece: &Piece) {
         match piece {
+            Piece::Logprobs(_) => {}
             Piece::Text(more) => self.said.text.push_str(more),
             Piece::Reasoning(more) => self.said.reasoning.push_str(more),
             Piece::CallStart { name, .. } => self.said.calls.push((name.clone(), String::new())),
@@ -113,6 +115,7 @@ impl Ahead {
         ask.messages.push(said.into_message());
         ask.history_only = true;
         ask.max_tokens = Some(1);
+        ask.controls = Controls::default();
         ask.nvext.hints.priority = None;
         ask.nvext.hints.latency_sensitivity = None;
         ask.nvext.hints.strict_priority = None;

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, Served};
 use crate::misses::Miss;
-use crate::nvext::outcome::Outcome;
+use crate::nvext::outcome::{CONTROLS, Outcome, Verdict};
 use crate::nvext::{Extra, Told};
 use crate::prompt::cache::{PrefixCache, Tokenised};
 use crate::stream::{Ending, Piece, Reason, Step, Translator, Usage};
@@ -31,6 +31,9 @@ pub(crate) enum Next {
 /// Who served has gone without a word: where an answer is not taken nobody can be told.
 const BROKEN: &str = "the response ended early: the client stopped reading for too long, or the \
                       engine failed; retry the request";
+
+const OLD_NODE: &str = "the serving node runs an older release without penalties, logit bias and \
+                        log probabilities; upgrade it";
 
 /// What is to be told or taken down beside the answer.
 pub(crate) struct Untold {
@@ -74,6 +77,7 @@ pub(crate) struct Answer {
     translator: Translator,
     queue: VecDeque<Next>,
     began: bool,
+    controls_applied: bool,
     extra: Extra,
     told: Told,
     miss: Arc<Miss>,
@@ -105,12 +109,18 @@ impl Answer {
             translator,
             queue: VecDeque::new(),
             began: false,
+            controls_applied: false,
             extra,
             told,
             miss,
             spoken,
             arrived,
         }
+    }
+
+    /// Whether the request has been placed on a node that applies its controls.
+    pub(crate) fn controls_applied(&self) -> bool {
+        self.controls_applied
     }
 
     /// Waits for the first item, which the next [`Self::next`] will use. A refusal now can still
@@ -152,6 +162,10 @@ impl Answer {
             let served = served?;
             self.told.serving_node = served.serving_node;
             self.told.outcome = served.outcome;
+            self.controls_applied = !served.without_controls;
+            if served.without_controls {
+                self.told.hints.push(Outcome::new(CONTROLS, Verdict::Rejected(OLD_NODE.into())));
+            }
             self.source = Source::Live(served.items);
         }
         let item = match &mut self.source {

@@ -6,7 +6,9 @@ use crate::limits::{self, TOOLS_MAX};
 use crate::nvext::NvExt;
 use crate::nvext::outcome::Verdict;
 use crate::text_format::{Strict, TextFormat};
+use crate::variables::{self, Variables};
 use model::Message;
+use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::time::Span;
 use serde_json::{Map, Value, json};
@@ -27,8 +29,10 @@ pub(crate) struct Ask {
     pub(crate) history_only: bool,
     /// The answer goes on from the last message, which is the assistant's: the path of its text.
     pub(crate) continues: Option<String>,
-    /// Tools in the shape chat templates read.
+    /// The tools in the head of the prompt, in the shape chat templates read.
     pub(crate) tools: Arc<[Message]>,
+    /// The tools at the end of the conversation, if it loaded or removed any.
+    pub(crate) changed_tools: Option<Arc<[Message]>>,
     pub(crate) tool_choice: ToolChoice,
     /// The only tools that may be called, where not all of them; the prompt shows all the same.
     pub(crate) allowed: Option<Vec<String>>,
@@ -41,6 +45,12 @@ pub(crate) struct Ask {
     /// Upper bound of new tokens.
     pub(crate) max_tokens: Option<u32>,
     pub(crate) sampling: SamplingAsk,
+    pub(crate) controls: Controls,
+    /// Becomes `variables` once the model is known.
+    pub(crate) template: variables::Requested,
+    pub(crate) variables: Variables,
+    /// Volatile lines that were left out of `messages`.
+    pub(crate) omitted: Vec<Arc<str>>,
     /// Texts that end the answer; none is empty.
     pub(crate) stop: Vec<String>,
     pub(crate) stream: bool,
@@ -51,6 +61,14 @@ pub(crate) struct Ask {
 }
 
 impl Ask {
+    /// The tools that the model can call, unless `allowed` narrows them.
+    pub(crate) fn callable(&self) -> Arc<[Message]> {
+        match self.tool_choice {
+            ToolChoice::None => Arc::default(),
+            _ => self.changed_tools.as_ref().unwrap_or(&self.tools).clone(),
+        }
+    }
+
     /// Whether the model may call this tool.
     pub(crate) fn allows(&self, tool: &str) -> bool {
         self.allowed.as_ref().is_none_or(|allowed| allowed.iter().any(|name| name == tool))

@@ -11,6 +11,7 @@ pub(crate) mod scan;
 use crate::ask::{Ask, Pin};
 use crate::error::ApiError;
 use crate::lru::{Digest, Lru};
+use crate::messages::tools::Change;
 use crate::pairs::{self, Pairs};
 use crate::prompt::cache::common;
 use crate::weight::weight;
@@ -33,11 +34,14 @@ const BRANCHES_MAX: usize = 16;
 /// move their marks along, which changes the last ones.
 const CHANGED_MAX: usize = 4;
 
-/// Where an element ends: so many messages and pins, and so much of the pairs.
+/// Where an element ends: the length of each of the history's lists.
 #[derive(Clone, Copy, Default)]
 struct End {
     messages: usize,
     pins: usize,
+    changes: usize,
+    efforts: usize,
+    omitted: usize,
     pairs: pairs::Mark,
     /// Bytes that these messages take.
     bytes: usize,
@@ -52,6 +56,12 @@ pub(crate) struct History {
     pub(crate) pairs: Pairs,
     /// Their pins, counted from the first of these messages.
     pub(crate) pins: Vec<Pin>,
+    /// Their tool changes, each with the index of its message.
+    pub(crate) changes: Vec<(usize, Change)>,
+    /// The reasoning efforts that they set.
+    pub(crate) efforts: Vec<Arc<str>>,
+    /// The volatile lines left out of them.
+    pub(crate) omitted: Vec<Arc<str>>,
     /// How much there is up to each element's end.
     ends: Vec<End>,
 }
@@ -60,6 +70,11 @@ impl History {
     /// Elements so far.
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
+    }
+
+    /// Whether the last element gave a message; one with only volatile lines does not.
+    pub(crate) fn ends_with_message(&self) -> bool {
+        self.ends.iter().nth_back(1).map_or(0, |end| end.messages) < self.messages.len()
     }
 
     /// About the bytes that its messages take.
@@ -71,9 +86,16 @@ impl History {
     pub(crate) fn end_element(&mut self) {
         let before = self.ends.last().copied().unwrap_or_default();
         let new = self.messages.iter().skip(before.messages).map(|message| weight(message));
-        let bytes = before.bytes + new.sum::<usize>();
-        let (messages, pins) = (self.messages.len(), self.pins.len());
-        self.ends.push(End { messages, pins, pairs: self.pairs.mark(), bytes });
+        let changes = self.changes.iter().skip(before.changes).map(|(_, change)| change.weight());
+        self.ends.push(End {
+            messages: self.messages.len(),
+            pins: self.pins.len(),
+            changes: self.changes.len(),
+            efforts: self.efforts.len(),
+            omitted: self.omitted.len(),
+            pairs: self.pairs.mark(),
+            bytes: before.bytes + new.chain(changes).sum::<usize>(),
+        });
     }
 
     /// The first `elements` elements.
@@ -84,6 +106,9 @@ impl History {
             messages: self.messages.iter().take(end.messages).cloned().collect(),
             pairs: self.pairs.first(end.pairs),
             pins: self.pins.iter().take(end.pins).cloned().collect(),
+            changes: self.changes.iter().take(end.changes).cloned().collect(),
+            efforts: self.efforts.iter().take(end.efforts).cloned().collect(),
+            omitted: self.omitted.iter().take(end.omitted).cloned().collect(),
             ends,
         }
     }

@@ -20,18 +20,18 @@ fn object(frame: &Frame, choices: &Value) -> Value {
     })
 }
 
-fn choice(text: &str, finish: Option<&Reason>) -> Value {
+fn choice(text: &str, logprobs: &Value, finish: Option<&Reason>) -> Value {
     let finish = finish.map(|reason| match reason {
         Reason::Stop | Reason::StopString(_) | Reason::ToolCalls => "stop",
         Reason::Length | Reason::ContextFull => "length",
     });
-    json!([{ "index": 0, "text": text, "logprobs": null, "finish_reason": finish }])
+    json!([{ "index": 0, "text": text, "logprobs": logprobs, "finish_reason": finish }])
 }
 
 /// The text of a piece: nothing else comes without a template.
 fn text(piece: &Piece) -> &str {
     match piece {
         Piece::Text(text) | Piece::Reasoning(text) => text,
-        Piece::CallStart { .. } | Piece::CallArguments { .. } => "",
+        Piece::CallStart { .. } | Piece::CallArguments { .. } | Piece::Logprobs(_) => "",
     }
 }

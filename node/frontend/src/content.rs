@@ -4,10 +4,12 @@
 //! block types may stand where is decided by each dialect.
 
 use crate::error::ApiError;
+use crate::json::Lenient;
 use crate::limits::BLOCKS_MAX;
 use crate::nvext::outcome::Verdict;
 use protocol::time::Span;
-use serde::de::{Deserialize, Deserializer, SeqAccess, Visitor};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 use std::fmt;
 
@@ -32,17 +34,15 @@ pub(crate) struct Block {
     pub(crate) name: Option<String>,
     pub(crate) input: Option<Value>,
     pub(crate) content: Option<Content>,
-    pub(crate) source: Option<Source>,
+    /// An object in a document, a string in a search result.
+    source: Option<Box<Value>>,
+    title: Lenient<String>,
+    context: Lenient<String>,
+    pub(crate) tool: Option<Box<Value>>,
+    pub(crate) tool_name: Lenient<String>,
+    pub(crate) tool_references: Option<Content>,
+    pub(crate) tool_changes: Option<Content>,
     pub(crate) cache_control: Option<CacheControl>,
-}
-
-/// Where a document comes from.
-#[derive(Clone, Debug, PartialEq, Default, serde::Deserialize)]
-#[serde(default)]
-pub(crate) struct Source {
-    #[serde(rename = "type")]
-    pub(crate) kind: String,
-    pub(crate) data: Option<String>,
 }
 
 /// A wish to keep the prompt up to here; never rendered.
@@ -106,6 +106,11 @@ impl<'de> Deserialize<'de> for Content {
                 Ok(Content::Text(text))
             }
 
+            /// The result of a server tool is one block, not a list.
+            fn visit_map<A: MapAccess<'de>>(self, block: A) -> Result<Content, A::Error> {
+                Ok(Content::Blocks(vec![Block::deserialize(MapAccessDeserializer::new(block))?]))
+            }
+
             fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Content, A::Error> {
                 let mut blocks = Vec::new();
                 while let Some(block) = list.next_element()? {
@@ -122,9 +127,30 @@ impl<'de> Deserialize<'de> for Content {
     }
 }
 
-/// Content that is no text.
-const SIGHTS: [&str; 7] =
-    ["image", "image_url", "input_image", "input_audio", "audio", "file", "video_url"];
+/// Blocks that a text model cannot read.
+const MEDIA: [&str; 9] = [
+    "image",
+    "image_url",
+    "input_image",
+    "input_audio",
+    "audio",
+    "file",
+    "input_file",
+    "video_url",
+    "document",
+];
+
+/// Blocks without text for the prompt: tool changes, and records of the provider's servers.
+const SILENT: [&str; 8] = [
+    "tool_reference",
+    "tool_addition",
+    "tool_removal",
+    "redacted_thinking",
+    "server_tool_use",
+    "mcp_tool_use",
+    "mcp_tool_listing",
+    "fallback",
+];
 
 /// The last pin of some blocks.
 pub(crate) fn last_pin(blocks: &[Block]) -> Option<CacheControl> {
@@ -132,6 +158,14 @@ pub(crate) fn last_pin(blocks: &[Block]) -> Option<CacheControl> {
 }
 
 impl Content {
+    /// The blocks; a string has none.
+    pub(crate) fn blocks(&self) -> &[Block] {
+        match self {
+            Self::Blocks(blocks) => blocks,
+            Self::Text(_) => &[],
+        }
+    }
+
     /// The blocks; a string is one text block.
     pub(crate) fn into_blocks(self) -> Vec<Block> {
         match self {
@@ -142,15 +176,12 @@ impl Content {
         }
     }
 
-    /// As [`Self::into_text`], of what a tool gave back. A tool that looks at a picture is no
-    /// reason to end a session: a note stands for what a model that reads text cannot see.
+    /// The text of a tool's result. A note replaces each block that the model cannot read: the
+    /// result stays in the history, so refusing it would end the session.
     pub(crate) fn into_result(self, at: &str) -> Result<String, ApiError> {
         let mut texts = Vec::new();
-        for (i, block) in self.into_blocks().into_iter().enumerate() {
-            match SIGHTS.contains(&block.kind.as_str()) {
-                true => texts.push(format!("[{}: this model reads text only]", block.kind)),
-                false => texts.push(block.into_text(&format!("{at}[{i}]"))?),
-            }
+        for (i, mut block) in self.into_blocks().into_iter().enumerate() {
+            texts.push(block.take_text(&format!("{at}[{i}]"))?.unwrap_or_else(|| block.note()));
         }
         Ok(texts.concat())
     }
@@ -166,26 +197,59 @@ impl Content {
 }
 
 impl Block {
-    /// The text of a text-like block; anything else is refused by name.
-    pub(crate) fn into_text(self, at: &str) -> Result<String, ApiError> {
-        let missing = |field: &str| ApiError::field(&format!("{at}.{field}"), "missing field");
-        match self.kind.as_str() {
-            "" => Err(missing("type")),
-            "text" | "input_text" | "output_text" => self.text.ok_or_else(|| missing("text")),
-            "refusal" => self.refusal.ok_or_else(|| missing("refusal")),
-            "document" | "search_result" => match (self.source, self.content) {
-                (Some(Source { kind, data: Some(data) }), _) if kind == "text" => Ok(data),
-                (_, Some(content)) => content.into_text(&format!("{at}.content")),
-                _ => Err(ApiError::field(at, "this model reads text only, not documents")),
-            },
-            kind if SIGHTS.contains(&kind) => Err(ApiError::field(
+    /// The text of a block; one that the model cannot read is refused.
+    pub(crate) fn into_text(mut self, at: &str) -> Result<String, ApiError> {
+        self.take_text(at)?.ok_or_else(|| match self.kind.as_str() {
+            kind if MEDIA.contains(&kind) => ApiError::field(
                 at,
                 format_args!("this model reads text only, not content of type `{kind}`"),
-            )),
-            other => Err(ApiError::field(
+            ),
+            other => ApiError::field(
                 &format!("{at}.type"),
                 format_args!("content of type `{other}` is not allowed here"),
-            )),
-        }
+            ),
+        })
+    }
+
+    fn note(&self) -> String {
+        format!("[{}: this model reads text only]", self.kind)
+    }
+
+    /// `None` if the model cannot read the block.
+    fn take_text(&mut self, at: &str) -> Result<Option<String>, ApiError> {
+        let missing = |field: &str| ApiError::field(&format!("{at}.{field}"), "missing field");
+        Ok(Some(match self.kind.as_str() {
+            "" => return Err(missing("type")),
+            "text" | "input_text" | "output_text" => {
+                self.text.take().ok_or_else(|| missing("text"))?
+            }
+            "refusal" => self.refusal.take().ok_or_else(|| missing("refusal"))?,
+            "document" | "search_result" => return self.take_document(at),
+            "compaction" => self.take_document(at)?.map(|text| text + "\n\n").unwrap_or_default(),
+            "container_upload" => self.note(),
+            kind if SILENT.contains(&kind) || kind.ends_with("_tool_result") => String::new(),
+            _ => return Ok(None),
+        }))
+    }
+
+    /// The text of a document, under its title, source and context if it has any.
+    fn take_document(&mut self, at: &str) -> Result<Option<String>, ApiError> {
+        let source = *self.source.take().unwrap_or_default();
+        let text = match (source["type"].as_str(), source["data"].as_str(), self.content.take()) {
+            (Some("text"), Some(data), _) => data.to_owned(),
+            (_, _, Some(content)) => content.into_result(&format!("{at}.content"))?,
+            (Some("content"), ..) => match &source["content"] {
+                Value::Array(parts) => parts
+                    .iter()
+                    .filter_map(|part| part["text"].as_str())
+                    .collect::<Vec<_>>()
+                    .join("\n"),
+                text => text.as_str().unwrap_or_default().to_owned(),
+            },
+            _ => return Ok(None),
+        };
+        let heading = [self.title.0.as_deref(), source.as_str(), self.context.0.as_deref()];
+        let heading: String = heading.iter().flatten().flat_map(|line| [line, "\n"]).collect();
+        Ok(Some(if heading.is_empty() { text } else { format!("{heading}{text}\n\n") }))
     }
 }

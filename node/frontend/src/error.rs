@@ -39,6 +39,8 @@ pub(crate) enum Kind {
         tokens: u32,
         /// Longest prompt.
         limit: u32,
+        /// The prompt was not tokenised, and has more than `tokens`.
+        more: bool,
     },
     /// No key, or none that is good.
     Unauthorised,
@@ -98,6 +100,12 @@ impl ApiError {
         Self { param: Some(PROMPT.to_owned()), ..Self::invalid(why) }
     }
 
+    /// A prompt that was not tokenised has more than `tokens` tokens.
+    pub(crate) fn far_too_long(tokens: u32, limit: u32) -> Self {
+        let message = format!("prompt is too long: more than {tokens} tokens > {limit} maximum");
+        Self::new(Kind::TooLong { tokens, limit, more: true }, message)
+    }
+
     pub(crate) fn no_model(asked: &str, served: &[String]) -> Self {
         let served = if served.is_empty() { "none".to_owned() } else { served.join(", ") };
         let message = if asked.is_empty() {
@@ -143,13 +151,11 @@ impl ApiError {
     /// The words for a prompt that is too long are those that harnesses recognise.
     fn words(&self, dialect: Dialect) -> String {
         match (self.kind, dialect) {
-            (Kind::TooLong { tokens, limit }, Dialect::Anthropic) => {
-                format!("prompt is too long: {tokens} tokens > {limit} maximum")
-            }
-            (Kind::TooLong { tokens, limit }, Dialect::OpenAi) => format!(
+            (Kind::TooLong { tokens, limit, more }, Dialect::OpenAi) => format!(
                 "This model's maximum context length is {} tokens. However, your messages \
-                 resulted in {tokens} tokens. Please reduce the length of the messages.",
-                limit.saturating_add(1)
+                 resulted in {}{tokens} tokens. Please reduce the length of the messages.",
+                limit.saturating_add(1),
+                if more { "more than " } else { "" },
             ),
             _ => self.message.clone(),
         }
@@ -243,7 +249,9 @@ impl From<Refusal> for ApiError {
             }
             Refusal::NoTarget { .. } => (Kind::NoTarget, Some(1)),
             Refusal::Gone => (Kind::Lost, Some(1)),
-            Refusal::TooLong { tokens, limit } => (Kind::TooLong { tokens, limit }, None),
+            Refusal::TooLong { tokens, limit } => {
+                (Kind::TooLong { tokens, limit, more: false }, None)
+            }
             Refusal::Failed(_) => (Kind::Failed, None),
         };
         Self { retry_after, ..Self::new(kind, message) }

@@ -9,27 +9,30 @@ use crate::responses::record::Recalled;
 use crate::seal::Seal;
 use crate::server::resolve;
 use crate::server::speech::Endpoint;
+use crate::volatile::VolatileLines;
 use protocol::id::{RequestId, TenantId};
 use protocol::prompt::Prompt;
 use serde_json::Value;
 use std::sync::Arc;
 
-/// Reads a body as its endpoint would, and makes its prompt. A body with `input` is taken for one of
-/// Responses, one with a top-level `system` for one of Messages, one with `prompt` for one of Completions, others
-/// for Chat Completions.
+/// Makes the prompt of a body as its endpoint would. The fields of the body tell the endpoint.
 ///
 /// # Errors
 /// What the endpoint would answer, in words.
-pub async fn prompt_of(cluster: Arc<dyn Cluster>, body: Value) -> Result<Prompt, String> {
+pub async fn prompt_of(
+    cluster: Arc<dyn Cluster>,
+    body: Value,
+    volatile: VolatileLines,
+) -> Result<Prompt, String> {
     let work = move || {
         let bytes = body.to_string().into_bytes();
         let tenant = TenantId::local();
         let seal = || Seal::of_reasoning(&cluster.sealing_secret(&tenant));
-        let (ask, _) = Endpoint::guess(&body)
-            .read(&bytes, seal, Recalled::default())
+        let (mut ask, _) = Endpoint::guess(&body)
+            .read(&bytes, seal, Recalled::default(), &volatile)
             .map_err(|error| error.message)?;
         let (served, key) =
-            resolve(cluster.as_ref(), &ask, &tenant).map_err(|error| error.message)?;
+            resolve(cluster.as_ref(), &mut ask, &tenant).map_err(|error| error.message)?;
         let (id, session) = (RequestId(cluster.fresh_id()), Session::default());
         let who = Who { id, tenant, session, seed: 0, priority: 0 };
         let cache = PrefixCache::new(0);

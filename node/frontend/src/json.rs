@@ -4,8 +4,26 @@ mod surrogates;
 mod values;
 
 use crate::error::ApiError;
-use serde::de::DeserializeOwned;
+use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 use serde_json::error::Category;
+
+/// An optional field that counts as absent if it has the wrong type. For fields that earlier
+/// releases ignored: a request that they accepted must not be refused.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Lenient<T>(pub(crate) Option<T>);
+
+impl<T> Default for Lenient<T> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Lenient<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = Option::<serde_json::Value>::deserialize(deserializer)?;
+        Ok(Self(value.and_then(|value| serde_json::from_value(value).ok())))
+    }
+}
 
 /// Reads one JSON object. Syntax errors name line and column, type errors the path of the field.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {

@@ -1,8 +1,10 @@
 //! The Messages dialect.
 
+mod history;
 pub(crate) mod request;
 pub(crate) mod response;
 pub(crate) mod stream;
+pub(crate) mod tools;
 
 use crate::stream::{Reason, Usage};
 use serde_json::{Value, json};

@@ -1,9 +1,9 @@
 //! Why a prompt was not cached as far as one would expect: where it left the earlier prompts of its
 //! session, and what was found of the rest.
 //!
-//! Bounded on all sides; names of granules are kept, not text. The text around a divergence is
-//! decoded from the prompt that diverged and shown to its own tenant only.
+//! Memory is bounded. The text around a divergence is shown only to the prompt's own tenant.
 
+use crate::prompt::cache::common;
 use model::Tokenizer;
 use protocol::hash::{GRANULE, PrefixHash, Token};
 use protocol::id::{RequestId, SessionId, TenantId};
@@ -15,19 +15,24 @@ use std::time::Duration;
 /// Earlier prompts of a session that a new one is compared with: harnesses mix prompts of several
 /// kinds (turns, titles, summaries) in one session.
 const LAST: usize = 4;
-/// Memory for names of earlier prompts, in bytes.
-const NAMES: u64 = 32 << 20;
+/// Memory for earlier prompts, in bytes.
+const MEMORY: u64 = 64 << 20;
 /// Requests that can be asked about.
 const REQUESTS: u64 = 4096;
 /// How long.
 const REMEMBERED: Duration = Duration::from_secs(3600);
 /// Tokens shown on either side of a divergence.
 const AROUND: usize = 16;
+/// Tokens of the changed line that are shown on either side of the change.
+const LINE: usize = 120;
+/// Omitted lines that are shown.
+const OMITTED: usize = 4;
 
 /// An earlier prompt.
 struct Earlier {
     request: RequestId,
     prefix: Arc<Vec<PrefixHash>>,
+    tokens: Arc<Vec<Token>>,
 }
 
 type Session = Arc<Mutex<Vec<Earlier>>>;
@@ -44,6 +49,8 @@ pub(crate) struct Miss {
     request: RequestId,
     session: Option<SessionId>,
     tokens: usize,
+    /// Volatile lines that were left out of the prompt.
+    omitted: Vec<String>,
     compared: Option<Compared>,
     found: OnceLock<Found>,
 }
@@ -57,6 +64,8 @@ struct Compared {
     shared: usize,
     /// Text before and after the place where they part; `None` where one only goes on.
     parting: Option<(String, String)>,
+    /// The first line that differs, in the earlier prompt and in this one.
+    lines: Option<[String; 2]>,
 }
 
 /// What serving it found.
@@ -71,10 +80,11 @@ impl Misses {
         let sessions = moka::sync::Cache::builder()
             .weigher(|_, session: &Session| {
                 let earlier = session.lock().unwrap_or_else(PoisonError::into_inner);
-                let names: usize = earlier.iter().map(|earlier| earlier.prefix.len()).sum();
-                u32::try_from(names * size_of::<PrefixHash>() + 256).unwrap_or(u32::MAX)
+                let bytes =
+                    |one: &Earlier| size_of_val(&one.prefix[..]) + size_of_val(&one.tokens[..]);
+                u32::try_from(earlier.iter().map(bytes).sum::<usize>() + 256).unwrap_or(u32::MAX)
             })
-            .max_capacity(NAMES)
+            .max_capacity(MEMORY)
             .time_to_live(REMEMBERED)
             .build();
         let requests =
@@ -83,18 +93,27 @@ impl Misses {
     }
 
     /// Takes down a prompt that is about to be served.
-    pub(crate) fn note(&self, prompt: &Prompt, tokenizer: &Tokenizer) -> Arc<Miss> {
+    pub(crate) fn note(
+        &self,
+        prompt: &Prompt,
+        omitted: &[Arc<str>],
+        tokenizer: &Tokenizer,
+    ) -> Arc<Miss> {
         let compared = prompt.session.as_ref().and_then(|session| {
             let key = (prompt.tenant.clone(), session.clone());
             let earlier: Session = self.sessions.get(&key).unwrap_or_default();
             let compared = {
                 let mut earlier = earlier.lock().unwrap_or_else(PoisonError::into_inner);
                 let compared = compare(&earlier, prompt, tokenizer);
+                // A prompt replaces the one that it continues.
+                if let Some(continued) = compared.as_ref().filter(|c| c.shared == c.length) {
+                    earlier.retain(|earlier| earlier.request != continued.with);
+                }
                 if earlier.len() == LAST {
                     earlier.remove(0);
                 }
-                let prefix = prompt.prefix.clone();
-                earlier.push(Earlier { request: prompt.id, prefix });
+                let (prefix, tokens) = (prompt.prefix.clone(), prompt.tokens.clone());
+                earlier.push(Earlier { request: prompt.id, prefix, tokens });
                 compared
             };
             // Weighed anew.
@@ -105,6 +124,7 @@ impl Misses {
             request: prompt.id,
             session: prompt.session.clone(),
             tokens: prompt.tokens.len(),
+            omitted: omitted.iter().take(OMITTED).map(|line| line.to_string()).collect(),
             compared,
             found: OnceLock::new(),
         });
@@ -143,7 +163,36 @@ fn compare(earlier: &[Earlier], prompt: &Prompt, tokenizer: &Tokenizer) -> Optio
         };
         (text(shared.saturating_sub(AROUND), shared), text(shared, shared + GRANULE + AROUND))
     });
-    Some(Compared { with: with.request, length: with.prefix.len() * GRANULE, shared, parting })
+    let lines = parting
+        .as_ref()
+        .and_then(|_| changed_line([&with.tokens, &prompt.tokens], shared, tokenizer));
+    Some(Compared {
+        with: with.request,
+        length: with.prefix.len() * GRANULE,
+        shared,
+        parting,
+        lines,
+    })
+}
+
+/// The line of each prompt where they first differ, within the granule that starts at `shared`.
+/// `None` if the tokens are equal, so that the model or the cache salt differs.
+fn changed_line(
+    prompts: [&[Token]; 2],
+    shared: usize,
+    tokenizer: &Tokenizer,
+) -> Option<[String; 2]> {
+    let at = (shared..shared + GRANULE).find(|&at| prompts[0].get(at) != prompts[1].get(at))?;
+    let texts = prompts.map(|tokens| {
+        let around = tokens.get(at.saturating_sub(LINE)..tokens.len().min(at + LINE));
+        // A control token ends a line too.
+        let runs = around.unwrap_or_default().split(|token| tokenizer.is_special(*token));
+        runs.map(|run| tokenizer.decode(run)).collect::<Vec<_>>().join("\n")
+    });
+    let equal = common(texts[0].as_bytes(), texts[1].as_bytes());
+    let line = texts[0].bytes().take(equal).filter(|byte| *byte == b'\n').count();
+    let lines = texts.map(|text| text.split('\n').nth(line).unwrap_or_default().to_owned());
+    (lines[0] != lines[1]).then_some(lines)
 }
 
 impl Miss {
@@ -169,6 +218,8 @@ impl Miss {
                 "within": GRANULE,
                 "before": before,
                 "after": after,
+                "earlier_line": compared.lines.as_ref().map(|[earlier, _]| earlier),
+                "line": compared.lines.as_ref().map(|[_, line]| line),
             }))
         });
         let found = self.found.get().map(|found| {
@@ -187,8 +238,25 @@ impl Miss {
             "compared_with": compared,
             "first_divergence": parting,
             "found": found,
-            "verdict": self.verdict(),
+            "omitted_lines": self.omitted,
+            "verdict": self.verdict() + &self.advice(),
         })
+    }
+
+    /// Names the line that changed and those that were left out.
+    fn advice(&self) -> String {
+        let mut advice = String::new();
+        if let Some([earlier, line]) = self.compared.as_ref().and_then(|c| c.lines.as_ref()) {
+            advice = format!(
+                " The line {earlier:?} became {line:?}. If it changes in every call, move it to \
+                 the last message. If it is system text that the model does not need, add it to \
+                 http.volatile_lines with * for the part that changes."
+            );
+        }
+        if !self.omitted.is_empty() {
+            advice += &format!(" Left out by http.volatile_lines: {:?}.", self.omitted);
+        }
+        advice
     }
 
     /// In one sentence.

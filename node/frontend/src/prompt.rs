@@ -22,13 +22,16 @@ use cache::{PrefixCache, Tokenised};
 use client::Client;
 use hints::Told;
 use model::{Message, RenderRequest};
-use protocol::controls::Controls;
 use protocol::hash::{ClientSalt, RoutingKey, Token};
 use protocol::id::{RequestId, TenantId};
 use protocol::prompt::{Limits, Prompt, Refusal, Sampling};
 use serde_json::Value;
 use session::Session;
 use std::sync::{Arc, Weak};
+
+/// A text of up to this many bytes is tokenised even if it cannot fit, because clients trim their
+/// history by the count in the error.
+const COUNTED_BYTES: usize = 1 << 20;
 
 /// Whose request it is, and its random part.
 pub(crate) struct Who {
@@ -88,7 +91,8 @@ pub(crate) fn conversation(ask: &Ask, served: &ServedModel) -> Result<String, Ap
     Ok(render(ask, served)?.text)
 }
 
-/// Renders and tokenises. `look` sees the text, and `early` looks at the least that the prompt can have, before the work.
+/// Renders and tokenises. Before tokenising, `look` may refuse the text, and `early` may refuse a
+/// large one by a lower bound of its tokens.
 fn read(
     ask: &Ask,
     served: &ServedModel,
@@ -105,10 +109,14 @@ fn read(
             let Rendered { text, opening } = render(ask, served)?;
             client.check()?;
             look(&text)?;
+            let large = text.len() > COUNTED_BYTES;
+            let early = |fewest| if large { early(fewest) } else { Ok(()) };
             (opening, cache.read(&served.model, key, text, early)?)
         }
         Some(raw) => {
-            if let Raw::Text(text) = raw {
+            if let Raw::Text(text) = raw
+                && text.len() > COUNTED_BYTES
+            {
                 early(tokenizer.fewest(text))?;
             }
             let tokens = raw.tokens(tokenizer, true);
@@ -138,19 +146,21 @@ pub(crate) fn prepare(
     client: &Client,
 ) -> Result<Prepared, ApiError> {
     // Tokenising what cannot fit in any case would cost much for nothing.
-    let early = |fewest| fits(served, fewest).map(|_| ());
+    let early = |fewest: usize| {
+        let below = u32::try_from(fewest.saturating_sub(1)).unwrap_or(u32::MAX);
+        let refused = |_| ApiError::far_too_long(below, served.context.saturating_sub(1));
+        fits(served, below as usize).map(|_| ()).map_err(refused)
+    };
     let Read { opening, tokenised } = read(ask, served, key, cache, client, |_| Ok(()), early)?;
     let length = fits(served, tokenised.tokens.len())?;
     let room = served.context - length;
     let asked = ask.max_tokens.unwrap_or(u32::MAX);
-    let constraint = constraint::of(ask, shown_tools(ask), served, &tokenised.text, &opening);
+    let callable = ask.callable();
+    let constraint = constraint::of(ask, &callable, served, &tokenised.text, &opening);
     let shape = Shape {
         prompt_tokens: length,
         format: served.format,
-        tools: match ask.tool_choice {
-            ToolChoice::None => Tools::default(),
-            _ => Tools::new(ask.tools.clone()).only(ask.allowed.clone()),
-        },
+        tools: Tools::new(callable).only(ask.allowed.clone()),
         parallel_calls: ask.parallel_calls,
         opening,
         stop: ask.stop.clone(),
@@ -159,6 +169,9 @@ pub(crate) fn prepare(
     let limit = asked.min(room);
     let told = Told { ask, who: &who, served, tokenised: &tokenised, limit };
     let (hints, outcomes) = told.hints();
+    let mut controls = ask.controls.clone();
+    let vocabulary = served.model.tokenizer().vocab_size();
+    controls.logit_bias.retain(|(token, _)| (token.0 as usize) < vocabulary);
     let prompt = Prompt {
         id: who.id,
         model: served.name.clone(),
@@ -168,7 +181,7 @@ pub(crate) fn prepare(
         prefix: tokenised.names.clone(),
         salt: ask.nvext.cache_salt.as_deref().map(ClientSalt::of),
         sampling: sampling(&ask.sampling, who.seed),
-        controls: Controls::default(),
+        controls,
         limits: Limits { max_tokens: limit, stop_tokens: served.model.stop_tokens().to_vec() },
         constraint,
         hints,
@@ -186,7 +199,7 @@ fn fits(served: &ServedModel, tokens: usize) -> Result<u32, ApiError> {
     Ok(tokens)
 }
 
-/// The tools that the prompt shows.
+/// The tools in the head of the prompt.
 fn shown_tools(ask: &Ask) -> &[Message] {
     if ask.tool_choice == ToolChoice::None { &[] } else { &ask.tools }
 }
@@ -197,8 +210,12 @@ fn render_messages(
     messages: &[Message],
     add_generation_prompt: bool,
 ) -> Result<String, ApiError> {
-    let request =
-        RenderRequest { messages, tools: shown_tools(ask), variables: &[], add_generation_prompt };
+    let request = RenderRequest {
+        messages,
+        tools: shown_tools(ask),
+        variables: &ask.variables.values,
+        add_generation_prompt,
+    };
     served.model.template().render(&request).map_err(|error| ApiError::prompt(error.to_string()))
 }
 

@@ -35,6 +35,8 @@ pub(crate) struct Frame {
 pub(crate) struct Echo {
     /// Fields of the response object that repeat the request.
     fields: Map<String, Value>,
+    /// Replace the neutral values in `fields` once the serving node is known to apply them.
+    controls: Vec<(&'static str, Value)>,
     /// Seals reasoning, where the client asked for that.
     seal: Option<Seal>,
     /// What the record of the response is made of, where it shall be kept.
@@ -115,6 +117,17 @@ impl Frame {
 }
 
 impl Echo {
+    /// The serving node applies the request's controls.
+    pub(crate) fn confirm_controls(&mut self) {
+        self.fields.extend(self.controls.drain(..).map(|(name, value)| (name.into(), value)));
+    }
+
+    /// Reports the effort level that the template applied.
+    pub(crate) fn with_effort(mut self, effort: Option<&str>) -> Self {
+        self.fields.insert("reasoning".into(), json!({ "effort": effort, "summary": null }));
+        self
+    }
+
     /// The same, of which nothing is kept where the prompt shows far too little of it: what it shows
     /// takes `shown` bytes.
     fn bounded(mut self, shown: usize) -> Self {
@@ -144,6 +157,12 @@ impl Echo {
         // What was told of one request's way says nothing later.
         if let Some(fields) = response.as_object_mut() {
             fields.remove("nvext");
+        }
+        // Log probabilities are far larger than their text and would use up the room for history.
+        for item in response["output"].as_array_mut().into_iter().flatten() {
+            if let Some(logprobs) = item.pointer_mut("/content/0/logprobs") {
+                *logprobs = json!([]);
+            }
         }
         Some(draft.record(response))
     }

@@ -7,6 +7,7 @@ mod models;
 mod openapi;
 pub(crate) mod speech;
 mod tokens;
+mod unknown;
 
 use crate::ahead::{self, Ahead, Said};
 use crate::answer::{Answer, Next, Spoken, Untold};
@@ -27,9 +28,10 @@ use crate::responses::record::Wanted;
 use crate::seal::Seal;
 use crate::sse;
 use crate::stream::{Ending, Piece, Translator};
+use crate::volatile::VolatileLines;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use axum::routing::{MethodRouter, get, post};
 use protocol::hash::{ClientSalt, RoutingKey};
@@ -41,8 +43,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Bounds of the HTTP surface.
-#[derive(Clone, Copy, Debug)]
+/// Bounds and settings of the HTTP surface.
+#[derive(Clone, Debug)]
 pub struct Limits {
     /// Largest request body in bytes.
     pub body_bytes: usize,
@@ -57,6 +59,8 @@ pub struct Limits {
     pub cache_bytes: usize,
     /// How long a response that shall be stored is kept.
     pub responses_ttl: Duration,
+    /// Lines that are left out of prompts because they change in every call.
+    pub volatile_lines: VolatileLines,
 }
 
 impl Default for Limits {
@@ -68,6 +72,7 @@ impl Default for Limits {
             commit_after: Duration::from_secs(1),
             cache_bytes: 256 << 20,
             responses_ttl: Duration::from_secs(30 * 24 * 3600),
+            volatile_lines: VolatileLines::default(),
         }
     }
 }
@@ -108,7 +113,6 @@ pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axu
     let app = App {
         cluster,
         keys,
-        limits,
         cache: Arc::new(PrefixCache::new(limits.cache_bytes / 4 * 3)),
         bodies: Bodies::new(limits.cache_bytes / 4),
         remembered: keeper::remembered(REMEMBERED),
@@ -117,13 +121,14 @@ pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axu
         receiving: body::Room::new(&limits),
         preparing: Arc::new(Semaphore::new(cores)),
         compiling: Arc::new(Semaphore::new((cores / 2).max(1))),
+        limits,
     };
     let add = |router: axum::Router<Arc<App>>, (path, methods)| router.route(path, methods);
     routes()
         .into_iter()
         .fold(axum::Router::new(), add)
-        .method_not_allowed_fallback(no_method)
-        .fallback(no_path)
+        .method_not_allowed_fallback(unknown::method)
+        .fallback(unknown::path)
         .layer(tower_http::catch_panic::CatchPanicLayer::custom(panicked))
         .with_state(Arc::new(app))
 }
@@ -159,29 +164,12 @@ fn routes() -> Vec<(&'static str, MethodRouter<Arc<App>>)> {
 }
 
 /// Which dialect to speak where the path alone does not say it.
-fn dialect_of(uri: &Uri, headers: &HeaderMap) -> Dialect {
-    if headers.contains_key("anthropic-version") || uri.path().starts_with("/v1/messages") {
+fn dialect_of(path: &str, headers: &HeaderMap) -> Dialect {
+    if headers.contains_key("anthropic-version") || path.starts_with("/v1/messages") {
         Dialect::Anthropic
     } else {
         Dialect::OpenAi
     }
-}
-
-async fn no_path(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {
-    let error = ApiError::new(Kind::NoPath, format!("there is no endpoint at {}", uri.path()));
-    let id = app.request();
-    finish(&id, error.response(dialect_of(&uri, &headers), &id.to_string()))
-}
-
-async fn no_method(
-    State(app): State<Arc<App>>,
-    method: Method,
-    uri: Uri,
-    headers: HeaderMap,
-) -> Response {
-    let error = ApiError::new(Kind::NoMethod, format!("{method} is not allowed at {}", uri.path()));
-    let id = app.request();
-    finish(&id, error.response(dialect_of(&uri, &headers), &id.to_string()))
 }
 
 /// A node that is alone but can serve stays ready: it may be the last one alive.
@@ -242,10 +230,11 @@ struct Ready {
     prepared: Prepared,
 }
 
-/// The model that is asked for, and the key of its prefix names for this tenant.
+/// The model that is asked for, and the key of its prefix hashes for this tenant. Also binds the
+/// request's template variables to that model.
 pub(crate) fn resolve(
     cluster: &dyn Cluster,
-    ask: &Ask,
+    ask: &mut Ask,
     tenant: &TenantId,
 ) -> Result<(ServedModel, RoutingKey), ApiError> {
     let models = cluster.models();
@@ -265,6 +254,7 @@ pub(crate) fn resolve(
     let Some(key) = cluster.routing_key(&served, tenant, salt.as_ref()) else {
         return Err(Refusal::NoTarget { model: served.name }.into());
     };
+    ask.variables = std::mem::take(&mut ask.template).bind(&served);
     Ok((served, key))
 }
 
@@ -284,7 +274,11 @@ impl App {
         Keeper::new(cluster, remembered, &secret, self.limits.responses_ttl)
     }
 
-    fn resolve(&self, ask: &Ask, tenant: &TenantId) -> Result<(ServedModel, RoutingKey), ApiError> {
+    fn resolve(
+        &self,
+        ask: &mut Ask,
+        tenant: &TenantId,
+    ) -> Result<(ServedModel, RoutingKey), ApiError> {
         resolve(self.cluster.as_ref(), ask, tenant)
     }
 
@@ -345,10 +339,11 @@ impl App {
         let mut ready = self
             .prepared(bytes, move |client| {
                 let seal = || app.seal(&who.tenant);
-                let (ask, style) =
-                    endpoint.read_on(&body, &app.bodies, &who.tenant, seal, recalled)?;
+                let volatile = &app.limits.volatile_lines;
+                let (mut ask, style) =
+                    endpoint.read_on(&body, &app.bodies, &who.tenant, seal, recalled, volatile)?;
                 prefill::checked(&ask)?;
-                let (served, key) = app.resolve(&ask, &who.tenant)?;
+                let (served, key) = app.resolve(&mut ask, &who.tenant)?;
                 let prepared = prompt::prepare(&ask, who, &served, &key, &app.cache, client)?;
                 Ok(Ready { ask, style, served, key, prepared })
             })
@@ -431,7 +426,7 @@ impl App {
             }
         });
         let translator = Translator::new(served.model.tokenizer(), prepared.shape);
-        let miss = self.misses.note(&prepared.prompt, served.model.tokenizer());
+        let miss = self.misses.note(&prepared.prompt, &ask.omitted, served.model.tokenizer());
         let spoken = Spoken {
             cache: self.cache.clone(),
             model: served.model.clone(),
@@ -442,12 +437,15 @@ impl App {
             Answer::new(&self.cluster, prepared.prompt, want, translator, told, arrived);
         let model = ask.model.clone().unwrap_or(served.name);
         let now = self.cluster.now_unix();
-        let speech = Speech::new(style, &ask, id.to_string(), model, now, prompt);
+        let mut speech = Speech::new(style, &ask, id.to_string(), model, now, prompt);
         if !ask.stream {
             let (pieces, ending, nvext) = collect(&mut answer).await?;
             if let Some(mut ahead) = ahead.take() {
                 pieces.iter().for_each(|piece| ahead.piece(piece));
                 ahead.ended(&ending);
+            }
+            if answer.controls_applied() {
+                speech.confirm_controls();
             }
             let mut body = speech.body(&pieces, &ending, nvext);
             if let Some(record) = speech.record(&body) {

@@ -23,6 +23,8 @@ use std::time::Duration;
 pub(crate) trait Writer: Send {
     /// At once, before anything is known.
     fn open(&mut self, out: &mut String);
+    /// The serving node applies the request's controls. May be called more than once.
+    fn confirm_controls(&mut self) {}
     /// Prefill is done.
     fn began(&mut self, usage: &Usage, out: &mut String);
     fn piece(&mut self, piece: &Piece, out: &mut String);
@@ -81,6 +83,7 @@ impl State {
             Phase::Over => return None,
             Phase::Opening => {
                 self.phase = Phase::Running;
+                self.confirm_controls();
                 self.writer.open(&mut out);
                 if !out.is_empty() {
                     return Some(out);
@@ -110,9 +113,18 @@ impl State {
         Some(out)
     }
 
+    fn confirm_controls(&mut self) {
+        if self.answer.controls_applied() {
+            self.writer.confirm_controls();
+        }
+    }
+
     fn write(&mut self, next: Next, out: &mut String) {
         match next {
-            Next::Began(usage) => self.writer.began(&usage, out),
+            Next::Began(usage) => {
+                self.confirm_controls();
+                self.writer.began(&usage, out);
+            }
             Next::Piece(piece) => {
                 if let Some(ahead) = &mut self.ahead {
                     ahead.piece(&piece);

@@ -4,6 +4,7 @@
 //! token by token, so that the result does not depend on how the tokens were batched.
 
 use crate::format::Format;
+use crate::logprobs::{Aligner, Scored};
 use crate::markup::{Markup, Opening};
 use crate::stop::StopScanner;
 use crate::tools::Tools;
@@ -13,8 +14,10 @@ use protocol::prompt::{FinishReason, PromptSources, Refusal, Started, StreamItem
 use protocol::time::Span;
 
 /// A piece of an answer; all dialects and both forms (stream and unary) are made of these.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Piece {
+    /// The tokens of the next `Text`.
+    Logprobs(Vec<Scored>),
     Text(String),
     Reasoning(String),
     /// A call begins; its arguments follow before any other piece.
@@ -106,6 +109,8 @@ pub(crate) struct Translator {
     decoder: Option<DecodeStream>,
     stop: StopScanner,
     markup: Markup,
+    /// Present once the engine has reported log probabilities.
+    aligner: Option<Aligner>,
     shape: Shape,
     usage: Usage,
     tokens: Vec<Token>,
@@ -121,6 +126,7 @@ impl Translator {
             stop: StopScanner::new(std::mem::take(&mut shape.stop)),
             markup: Markup::new(shape.format, tools, shape.parallel_calls, opening),
             usage: Usage { prompt: shape.prompt_tokens, ..Usage::default() },
+            aligner: None,
             shape,
             tokens: Vec::new(),
         }
@@ -146,7 +152,14 @@ impl Translator {
                 self.usage.output = finish.output_tokens.max(self.usage.output);
                 self.finish(finish.reason, out)
             }
-            StreamItem::Logprobs(_) => Step::More,
+            StreamItem::Logprobs(batch) => {
+                if self.aligner.is_none() {
+                    // An answer without text gets an empty list.
+                    out.push(Piece::Logprobs(Vec::new()));
+                }
+                self.aligner.get_or_insert_default().announce(batch);
+                Step::More
+            }
             StreamItem::Failed(refusal) => Step::Failed(refusal),
         }
     }
@@ -157,8 +170,11 @@ impl Translator {
         if self.markup.is_thinking() {
             self.usage.reasoning = self.usage.reasoning.saturating_add(1);
         }
-        let text = self.text_of(token)?;
-        self.text(&text, out)
+        let text = self.text_of(token);
+        if let Some(aligner) = &mut self.aligner {
+            aligner.token(&self.tokenizer, token, text.as_deref().unwrap_or_default());
+        }
+        self.text(&text?, out)
     }
 
     /// The text a token completes. Vocabularies make marks control tokens, which decoding leaves
@@ -173,14 +189,26 @@ impl Translator {
     /// Takes text; an answer ends early at a stop string, or after the one call that is wanted.
     fn text(&mut self, text: &str, out: &mut Vec<Piece>) -> Option<Step> {
         let scanned = self.stop.push(text);
-        self.markup.push(&scanned.text, out);
+        self.parse(Some(&scanned.text), out);
         if self.markup.is_done() {
             return Some(self.ended(Reason::ToolCalls));
         }
         let stop = scanned.stop?;
-        self.markup.finish(out);
+        self.parse(None, out);
         let called = self.markup.calls() > 0;
         Some(self.ended(if called { Reason::ToolCalls } else { Reason::StopString(stop) }))
+    }
+
+    /// Gives the markup parser more text, or `None` at the end.
+    fn parse(&mut self, text: Option<&str>, out: &mut Vec<Piece>) {
+        let before = out.len();
+        match text {
+            Some(text) => self.markup.push(text, out),
+            None => self.markup.finish(out),
+        }
+        if let Some(aligner) = &mut self.aligner {
+            aligner.align(text.unwrap_or_default(), out.split_off(before), out);
+        }
     }
 
     fn finish(&mut self, reason: FinishReason, out: &mut Vec<Piece>) -> Step {
@@ -191,8 +219,8 @@ impl Translator {
             return ended;
         }
         let held = self.stop.finish();
-        self.markup.push(&held, out);
-        self.markup.finish(out);
+        self.parse(Some(&held), out);
+        self.parse(None, out);
         let reason = match reason {
             FinishReason::Stop(_) if self.markup.calls() > 0 => Reason::ToolCalls,
             FinishReason::Stop(_) => Reason::Stop,

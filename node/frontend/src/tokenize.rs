@@ -2,6 +2,7 @@
 
 use crate::ask::{Ask, Raw};
 use crate::error::ApiError;
+use crate::volatile::VolatileLines;
 use crate::{chat, json};
 use model::Tokenizer;
 use protocol::hash::Token;
@@ -30,14 +31,14 @@ struct TokenizeRequest {
 }
 
 /// Reads a body of `/tokenize`: a text, or a conversation as Chat Completions has it.
-pub(crate) fn read(body: &[u8]) -> Result<ToTokens, ApiError> {
+pub(crate) fn read(body: &[u8], volatile: &VolatileLines) -> Result<ToTokens, ApiError> {
     let request: TokenizeRequest = json::parse(body)?;
     let is_chat = request.messages.is_some();
     let ask = match (request.prompt, is_chat) {
         (Some(_), true) => {
             return Err(ApiError::field("prompt", "give either `prompt` or `messages`"));
         }
-        (None, true) => chat::request::read(body)?,
+        (None, true) => chat::request::read(body, volatile)?,
         (Some(text), false) => Ask {
             model: request.model.filter(|name| !name.is_empty()),
             raw: Some(Raw::Text(text)),

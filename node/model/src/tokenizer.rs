@@ -151,7 +151,7 @@ impl Tokenizer {
 
     /// The bytes that the token stands for in the middle of a text; empty for unknown ids. `None`
     /// for vocabularies whose tokens stand for no bytes of their own.
-    pub(crate) fn bytes(&self, token: Token) -> Option<Vec<u8>> {
+    pub fn bytes(&self, token: Token) -> Option<Vec<u8>> {
         match &self.inner.table {
             Some(table) => Some(table.get(token.0).to_vec()),
             None if bytes::falls_back(&self.inner.upstream) => {

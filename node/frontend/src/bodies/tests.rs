@@ -5,8 +5,9 @@ use serde_json::{Value, json};
 
 type Dialect = fn(&[u8], &mut History) -> Result<Ask, ApiError>;
 
-const CHAT: Dialect = chat::request::read_on;
-const MESSAGES: Dialect = messages::request::read_on;
+const CHAT: Dialect = |body, known| chat::request::read_on(body, known, &Default::default());
+const MESSAGES: Dialect =
+    |body, known| messages::request::read_on(body, known, &Default::default());
 
 fn tenant(name: &str) -> TenantId {
     TenantId(name.into())

@@ -3,12 +3,15 @@
 use crate::ask::{self, Ask, Pin, SamplingAsk, ToolChoice};
 use crate::bodies::History;
 use crate::content::{CacheControl, Content, last_pin};
+use crate::controls;
 use crate::error::ApiError;
-use crate::json;
+use crate::json::{self, Lenient};
 use crate::limits::{self, MESSAGES_MAX, TOOL_NAME_MAX, TOOLS_MAX, ToolNames};
 use crate::nvext::NvExt;
 use crate::pairs::Pairs;
 use crate::text_format::{self, Described, Strict, TextFormat};
+use crate::variables;
+use crate::volatile::VolatileLines;
 use model::Message;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -37,6 +40,13 @@ struct ChatRequest {
     stream_options: Option<StreamOptions>,
     response_format: Option<ResponseFormat>,
     logprobs: Option<bool>,
+    top_logprobs: Lenient<i64>,
+    frequency_penalty: Lenient<f64>,
+    presence_penalty: Lenient<f64>,
+    repetition_penalty: Lenient<f64>,
+    logit_bias: Lenient<Map<String, Value>>,
+    reasoning_effort: Lenient<String>,
+    chat_template_kwargs: Lenient<Map<String, Value>>,
     cache_salt: Option<String>,
     nvext: Option<Map<String, Value>>,
 }
@@ -126,12 +136,16 @@ struct ResponseFormat {
 }
 
 /// Reads a request body.
-pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
-    read_on(body, &mut History::default())
+pub(crate) fn read(body: &[u8], volatile: &VolatileLines) -> Result<Ask, ApiError> {
+    read_on(body, &mut History::default(), volatile)
 }
 
 /// Reads a request body whose first messages, left out, are those of `history`.
-pub(crate) fn read_on(body: &[u8], history: &mut History) -> Result<Ask, ApiError> {
+pub(crate) fn read_on(
+    body: &[u8],
+    history: &mut History,
+    volatile: &VolatileLines,
+) -> Result<Ask, ApiError> {
     let request: ChatRequest = json::parse(body)?;
     refuse_unsupported(&request)?;
     let sampling = SamplingAsk::checked(
@@ -152,11 +166,17 @@ pub(crate) fn read_on(body: &[u8], history: &mut History) -> Result<Ask, ApiErro
     };
     let count = history.len() + request.messages.len();
     limits::at_most("messages", "messages", count, MESSAGES_MAX)?;
-    for message in request.messages {
+    for mut message in request.messages {
+        let mut blocks = message.content.take().map(Content::into_blocks);
+        let parts = blocks.as_deref_mut().unwrap_or_default();
+        let emptied = volatile.strip(&message.role, parts, &mut history.omitted);
+        message.content = blocks.map(Content::Blocks);
         let at = format!("messages[{}]", history.len());
         let nth = history.messages.len();
         let (message, pin) = read_message(message, &at, nth, &mut history.pairs)?;
-        history.messages.push(message);
+        if !emptied {
+            history.messages.push(message);
+        }
         if let Some(control) = pin {
             history.pins.push(Pin::new(history.messages.len(), &control));
         }
@@ -172,12 +192,23 @@ pub(crate) fn read_on(body: &[u8], history: &mut History) -> Result<Ask, ApiErro
     let mut nvext = NvExt::read(request.nvext)?;
     nvext.cache_salt = nvext.cache_salt.or(request.cache_salt);
     let (tool_choice, allowed) = read_choice(request.tool_choice, &tools)?;
-    Ok(Ask {
+    let top = request.top_logprobs.0.unwrap_or(0);
+    let controls = controls::Requested {
+        frequency_penalty: request.frequency_penalty.0,
+        presence_penalty: request.presence_penalty.0,
+        repetition_penalty: request.repetition_penalty.0,
+        logit_bias: request.logit_bias.0,
+        logprobs: request.logprobs.unwrap_or(top > 0).then_some(top),
+    };
+    let mut ask = Ask {
         model: request.model.filter(|name| !name.is_empty()),
         messages,
-        raw: None,
-        history_only: false,
-        continues: None,
+        omitted: history.omitted.clone(),
+        controls: controls.clamped(),
+        template: variables::Requested::openai(
+            request.reasoning_effort.0,
+            request.chat_template_kwargs.0,
+        ),
         tool_choice,
         allowed,
         tools: tools.into(),
@@ -191,7 +222,10 @@ pub(crate) fn read_on(body: &[u8], history: &mut History) -> Result<Ask, ApiErro
         include_usage: request.stream_options.and_then(|o| o.include_usage).unwrap_or(false),
         nvext,
         pins,
-    })
+        ..Ask::default()
+    };
+    volatile.strip_opening(&mut ask);
+    Ok(ask)
 }
 
 /// What would silently give another answer than the one asked for.
@@ -204,9 +238,6 @@ fn refuse_unsupported(request: &ChatRequest) -> Result<(), ApiError> {
             "functions",
             "this deprecated field is not supported; use `tools`",
         ));
-    }
-    if request.logprobs == Some(true) {
-        return Err(ApiError::field("logprobs", "log probabilities are not supported"));
     }
     Ok(())
 }

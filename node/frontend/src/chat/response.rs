@@ -1,6 +1,7 @@
 //! A whole Chat Completions answer.
 
 use super::{Frame, call_id, finish_reason, usage};
+use crate::logprobs;
 use crate::stream::{Ending, Piece};
 use serde_json::{Map, Value, json};
 
@@ -24,6 +25,9 @@ pub(crate) fn body(
         }],
         "usage": usage(&ending.usage),
     });
+    if let Some(tokens) = logprobs::of(pieces) {
+        body["choices"][0]["logprobs"] = logprobs::chat(&tokens);
+    }
     if let (Some(nvext), Some(body)) = (nvext, body.as_object_mut()) {
         body.insert("nvext".into(), nvext);
     }
@@ -35,6 +39,7 @@ fn message(frame: &Frame, pieces: &[Piece]) -> Value {
     let mut calls: Vec<(&str, String)> = Vec::new();
     for piece in pieces {
         match piece {
+            Piece::Logprobs(_) => {}
             Piece::Text(more) => text.push_str(more),
             Piece::Reasoning(more) => reasoning.push_str(more),
             Piece::CallStart { name, .. } => calls.push((name, String::new())),

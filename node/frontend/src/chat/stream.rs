@@ -2,6 +2,7 @@
 
 use super::{Frame, call_id, finish_reason, usage};
 use crate::error::{ApiError, Dialect};
+use crate::logprobs;
 use crate::sse::{Writer, event};
 use crate::stream::{Ending, Piece, Usage};
 use serde_json::{Value, json};
@@ -12,6 +13,8 @@ pub(crate) struct ChatWriter {
     include_usage: bool,
     /// The beginning of every chunk, up to its choices.
     head: String,
+    /// For the next chunk.
+    logprobs: Value,
 }
 
 impl ChatWriter {
@@ -22,13 +25,21 @@ impl ChatWriter {
             frame.created,
             Value::from(frame.model.as_str()),
         );
-        Self { frame, include_usage, head }
+        Self { frame, include_usage, head, logprobs: Value::Null }
     }
 
-    fn chunk(&self, delta: &Value, finish: Option<&str>, nvext: Option<&Value>, out: &mut String) {
+    fn chunk(
+        &mut self,
+        delta: &Value,
+        finish: Option<&str>,
+        nvext: Option<&Value>,
+        out: &mut String,
+    ) {
         let finish = finish.map_or(Value::Null, Value::from);
-        let choice =
-            format!(r#"[{{"index":0,"delta":{delta},"logprobs":null,"finish_reason":{finish}}}]"#);
+        let logprobs = self.logprobs.take();
+        let choice = format!(
+            r#"[{{"index":0,"delta":{delta},"logprobs":{logprobs},"finish_reason":{finish}}}]"#
+        );
         let usage = self.include_usage.then_some(&Value::Null);
         self.write(&choice, usage, nvext, out);
     }
@@ -44,7 +55,7 @@ impl ChatWriter {
         out.push_str("}\n\n");
     }
 
-    fn delta(&self, delta: &Value, out: &mut String) {
+    fn delta(&mut self, delta: &Value, out: &mut String) {
         self.chunk(delta, None, None, out);
     }
 }
@@ -58,6 +69,10 @@ impl Writer for ChatWriter {
 
     fn piece(&mut self, piece: &Piece, out: &mut String) {
         let delta = match piece {
+            Piece::Logprobs(tokens) => {
+                self.logprobs = logprobs::chat(tokens);
+                return;
+            }
             Piece::Text(text) => json!({ "content": text }),
             Piece::Reasoning(text) => json!({ "reasoning_content": text }),
             Piece::CallStart { index, name } => json!({ "tool_calls": [{

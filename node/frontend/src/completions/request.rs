@@ -1,8 +1,9 @@
 //! Completions requests to the neutral request.
 
 use crate::ask::{self, Ask, Raw, SamplingAsk};
+use crate::controls;
 use crate::error::ApiError;
-use crate::json;
+use crate::json::{self, Lenient};
 use crate::nvext::NvExt;
 use protocol::hash::Token;
 use serde::Deserialize;
@@ -28,6 +29,10 @@ struct CompletionRequest {
     best_of: Option<i64>,
     echo: Option<bool>,
     logprobs: Option<i64>,
+    frequency_penalty: Lenient<f64>,
+    presence_penalty: Lenient<f64>,
+    repetition_penalty: Lenient<f64>,
+    logit_bias: Lenient<Map<String, Value>>,
     stop: Option<Value>,
     stream: Option<bool>,
     stream_options: Option<StreamOptions>,
@@ -50,9 +55,6 @@ pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
     if request.echo == Some(true) {
         return refuse("echo", "echoing the prompt is not supported");
     }
-    if request.logprobs.is_some() {
-        return refuse("logprobs", "log probabilities are not supported");
-    }
     if request.suffix.is_some_and(|suffix| !suffix.is_empty()) {
         return refuse("suffix", "fill-in-the-middle is not supported");
     }
@@ -63,6 +65,13 @@ pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
     };
     let mut nvext = NvExt::read(request.nvext)?;
     nvext.cache_salt = nvext.cache_salt.or(request.cache_salt);
+    let controls = controls::Requested {
+        frequency_penalty: request.frequency_penalty.0,
+        presence_penalty: request.presence_penalty.0,
+        repetition_penalty: request.repetition_penalty.0,
+        logit_bias: request.logit_bias.0,
+        logprobs: request.logprobs,
+    };
     Ok(Ask {
         model: request.model.filter(|name| !name.is_empty()),
         raw: Some(read_prompt(request.prompt)?),
@@ -77,6 +86,7 @@ pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
         stop: ask::stop_strings("stop", stop, STOP_MAX)?,
         stream: request.stream.unwrap_or(false),
         include_usage: request.stream_options.and_then(|o| o.include_usage).unwrap_or(false),
+        controls: controls.clamped(),
         nvext,
         ..Ask::default()
     })

@@ -3,6 +3,7 @@
 use super::{choice, object, text};
 use crate::chat::{Frame, usage};
 use crate::error::{ApiError, Dialect};
+use crate::logprobs;
 use crate::sse::{Writer, event};
 use crate::stream::{Ending, Piece, Reason, Usage};
 use serde_json::{Value, json};
@@ -11,16 +12,25 @@ use serde_json::{Value, json};
 pub(crate) struct CompletionWriter {
     frame: Frame,
     include_usage: bool,
+    /// For the next chunk.
+    logprobs: Value,
 }
 
 impl CompletionWriter {
     pub(crate) fn new(frame: Frame, include_usage: bool) -> Self {
-        Self { frame, include_usage }
+        Self { frame, include_usage, logprobs: Value::Null }
     }
 
-    fn chunk(&self, text: &str, finish: Option<&Reason>, nvext: Option<Value>, out: &mut String) {
+    fn chunk(
+        &mut self,
+        text: &str,
+        finish: Option<&Reason>,
+        nvext: Option<Value>,
+        out: &mut String,
+    ) {
         let counts = self.include_usage.then_some(Value::Null);
-        self.write(&choice(text, finish), counts, nvext, out);
+        let logprobs = self.logprobs.take();
+        self.write(&choice(text, &logprobs, finish), counts, nvext, out);
     }
 
     fn write(
@@ -48,7 +58,10 @@ impl Writer for CompletionWriter {
     fn began(&mut self, _: &Usage, _: &mut String) {}
 
     fn piece(&mut self, piece: &Piece, out: &mut String) {
-        self.chunk(text(piece), None, None, out);
+        match piece {
+            Piece::Logprobs(tokens) => self.logprobs = logprobs::completions(tokens),
+            _ => self.chunk(text(piece), None, None, out),
+        }
     }
 
     fn heartbeat(&mut self, out: &mut String) {

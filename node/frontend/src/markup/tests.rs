@@ -24,6 +24,7 @@ fn parse_as(markup: &mut Markup, pieces: &[&str]) -> Parsed {
     let mut parsed = Parsed::default();
     for piece in out {
         match piece {
+            Piece::Logprobs(_) => {}
             Piece::Text(text) => parsed.text.push_str(&text),
             Piece::Reasoning(text) => parsed.reasoning.push_str(&text),
             Piece::CallStart { index, name } => {

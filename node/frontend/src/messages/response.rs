@@ -50,7 +50,7 @@ fn content(frame: &Frame, pieces: &[Piece]) -> Vec<Value> {
             (Piece::CallStart { index, name }, _) => {
                 blocks.push(Open::Call { index: *index, name, arguments: String::new() });
             }
-            (Piece::CallArguments { .. }, _) => {}
+            (Piece::CallArguments { .. } | Piece::Logprobs(_), _) => {}
         }
     }
     let close = |block| match block {

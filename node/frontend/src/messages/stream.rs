@@ -76,6 +76,7 @@ impl Writer for MessagesWriter {
 
     fn piece(&mut self, piece: &Piece, out: &mut String) {
         match piece {
+            Piece::Logprobs(_) => {}
             Piece::Text(text) => {
                 if self.open != Open::Text {
                     self.start(Open::Text, &json!({ "type": "text", "text": "" }), out);

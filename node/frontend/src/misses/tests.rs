@@ -30,7 +30,7 @@ fn words(from: usize, to: usize) -> String {
 fn last(misses: &Misses, texts: &[String], cached: u32) -> Value {
     let mut miss = None;
     for (i, text) in texts.iter().enumerate() {
-        miss = Some(misses.note(&prompt(i as u128 + 1, Some("s"), text), tiny().tokenizer()));
+        miss = Some(misses.note(&prompt(i as u128 + 1, Some("s"), text), &[], tiny().tokenizer()));
     }
     let miss = miss.unwrap();
     let sources = PromptSources { gpu: cached, ..PromptSources::default() };
@@ -69,7 +69,7 @@ fn what_was_shared_and_not_cached_was_lost() {
 fn without_a_session_nothing_is_compared_and_tenants_see_their_own() {
     let misses = Misses::new();
     let prompt = prompt(7, None, "hi");
-    let miss = misses.note(&prompt, tiny().tokenizer());
+    let miss = misses.note(&prompt, &[], tiny().tokenizer());
     assert!(miss.to_json()["verdict"].as_str().unwrap().contains("not been served"));
     miss.found(PromptSources::default(), "node", "kv");
     assert!(miss.to_json()["verdict"].as_str().unwrap().contains("has no session id"));

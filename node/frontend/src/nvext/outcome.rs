@@ -2,6 +2,9 @@
 
 use serde_json::{Value, json};
 
+/// Stands for penalties, logit bias and log probabilities.
+pub(crate) const CONTROLS: &str = "controls";
+
 /// Whether a hint is followed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
@@ -26,9 +29,10 @@ impl Outcome {
         Self { hint: hint.into(), verdict }
     }
 
-    /// Whether whoever wrote the hint into `nvext` should know without asking.
+    /// Whether the client should know without asking.
     pub(crate) fn is_news(&self) -> bool {
-        self.hint.starts_with("nvext.") && self.verdict != Verdict::Accepted
+        (self.hint.starts_with("nvext.") || self.hint == CONTROLS)
+            && self.verdict != Verdict::Accepted
     }
 
     pub(crate) fn to_json(&self) -> Value {

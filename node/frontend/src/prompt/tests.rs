@@ -23,11 +23,11 @@ fn prepared(ask: &Ask) -> Prepared {
 }
 
 fn messages(body: Value) -> Ask {
-    messages::request::read(body.to_string().as_bytes()).unwrap()
+    messages::request::read(body.to_string().as_bytes(), &Default::default()).unwrap()
 }
 
 fn chat(body: Value) -> Ask {
-    chat::request::read(body.to_string().as_bytes()).unwrap()
+    chat::request::read(body.to_string().as_bytes(), &Default::default()).unwrap()
 }
 
 fn text(ask: &Ask) -> String {
@@ -91,7 +91,7 @@ fn limits_sampling_and_length() {
         let refused = prepare(&ask, who(), &served(context), &key(1), &cache(), &Client::stays())
             .err()
             .unwrap();
-        let kind = crate::error::Kind::TooLong { tokens: length, limit: context - 1 };
+        let kind = crate::error::Kind::TooLong { tokens: length, limit: context - 1, more: false };
         assert_eq!(refused.kind, kind);
     }
     assert!(prepare(&ask, who(), &served(length + 1), &key(1), &cache(), &Client::stays()).is_ok());
@@ -99,10 +99,12 @@ fn limits_sampling_and_length() {
 
 #[test]
 fn a_far_too_long_prompt_is_refused_before_it_is_tokenised() {
-    let ask = chat(json!({"messages": [{"role": "user", "content": "word ".repeat(200_000)}]}));
+    let ask = chat(json!({"messages": [{"role": "user", "content": "word ".repeat(220_000)}]}));
     let cache = cache();
     let refused = prepare(&ask, who(), &served(1024), &key(1), &cache, &Client::stays());
-    let crate::error::Kind::TooLong { tokens, limit: 1023 } = refused.err().unwrap().kind else {
+    let crate::error::Kind::TooLong { tokens, limit: 1023, more: true } =
+        refused.err().unwrap().kind
+    else {
         panic!("not refused for its length");
     };
     let text = text(&ask);

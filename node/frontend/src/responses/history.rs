@@ -3,17 +3,19 @@
 //! What the model said in one go comes back as several items: reasoning, text, calls. They are one
 //! assistant message again, as the template knows it.
 
-use super::tools::{TEXT_ARGUMENT, ToolTable};
-use crate::ask::{self, Pin};
+use super::tools::{Origin, TEXT_ARGUMENT, Tools};
+use crate::ask::{self, Ask, Pin};
 use crate::content::{Block, CacheControl, Content, last_pin};
 use crate::error::ApiError;
 use crate::json;
 use crate::limits::{self, MESSAGES_MAX};
 use crate::pairs::Pairs;
 use crate::seal::Seal;
+use crate::volatile::VolatileLines;
 use model::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// One input item; only the fields that mean something to us.
 #[derive(Deserialize, Default)]
@@ -45,7 +47,11 @@ struct Turn {
 /// The history as it grows.
 pub(super) struct History<'a> {
     seal: &'a Seal,
-    tools: &'a ToolTable,
+    tools: &'a mut Tools,
+    volatile: &'a VolatileLines,
+    omitted: Vec<Arc<str>>,
+    /// The last reasoning effort that an item set.
+    pub(super) effort: Option<String>,
     turn: Option<Turn>,
     pairs: Pairs,
     messages: Vec<Message>,
@@ -53,10 +59,13 @@ pub(super) struct History<'a> {
 }
 
 impl<'a> History<'a> {
-    pub(super) fn new(seal: &'a Seal, tools: &'a ToolTable) -> Self {
+    pub(super) fn new(seal: &'a Seal, tools: &'a mut Tools, volatile: &'a VolatileLines) -> Self {
         Self {
             seal,
             tools,
+            volatile,
+            omitted: Vec::new(),
+            effort: None,
             turn: None,
             pairs: Pairs::default(),
             messages: Vec::new(),
@@ -64,8 +73,12 @@ impl<'a> History<'a> {
         }
     }
 
-    /// A message of one string.
-    pub(super) fn say(&mut self, role: &str, text: String) {
+    pub(super) fn instructions(&mut self, text: String) -> Result<(), ApiError> {
+        let (role, content) = (Some("system".into()), Some(Content::Text(text)));
+        self.message(Item { role, content, ..Item::default() }, "instructions")
+    }
+
+    fn say(&mut self, role: &str, text: String) {
         self.end_turn();
         self.messages.push(ask::message(role, text));
     }
@@ -78,19 +91,68 @@ impl<'a> History<'a> {
             if !item.is_object() {
                 return Err(ApiError::field(&at, "expected an object"));
             }
-            self.item(json::typed(&at, item)?, &at)?;
+            self.item(item, &at)?;
         }
         Ok(())
     }
 
-    /// The messages and pins of all items.
-    pub(super) fn end(mut self) -> (Vec<Message>, Vec<Pin>) {
+    /// A request with the history of all items.
+    pub(super) fn end(mut self) -> Ask {
         self.end_turn();
         self.pairs.order(&mut self.messages);
-        (self.messages, self.pins)
+        Ask { messages: self.messages, pins: self.pins, omitted: self.omitted, ..Ask::default() }
     }
 
-    fn item(&mut self, item: Item, at: &str) -> Result<(), ApiError> {
+    fn item(&mut self, item: Value, at: &str) -> Result<(), ApiError> {
+        let tools_at = || format!("{at}.tools");
+        let tools = || {
+            item["tools"].as_array().ok_or_else(|| ApiError::field(&tools_at(), "expected a list"))
+        };
+        // A search that the provider's servers ran is not shown as a call.
+        let search = || item["call_id"].as_str().filter(|_| item["execution"] != "server");
+        let notice = match item["type"].as_str().unwrap_or_default() {
+            "tool_search_call" if search().is_some() => {
+                return self.call(search(), self.tools.search(), item["arguments"].clone(), at);
+            }
+            "tool_search_output" => {
+                let found = self.tools.read(tools()?, &tools_at(), Origin::Found)?;
+                if search().is_some() {
+                    let text = if found.is_empty() { "No tools were found.".into() } else { found };
+                    return self.result(search(), text, at);
+                }
+                found
+            }
+            "additional_tools" => {
+                // A template explains how to call tools only if the head has some.
+                let first = self.tools.table.is_empty() && self.messages.len() <= 1;
+                let head = first && self.messages.iter().all(|message| message["role"] == "system");
+                self.tools.read(
+                    tools()?,
+                    &tools_at(),
+                    if head { Origin::Head } else { Origin::Added },
+                )?
+            }
+            "configuration_update" => {
+                if let Some(effort) = item["reasoning"]["effort"].as_str() {
+                    self.effort = Some(effort.into());
+                }
+                self.tools.update(&item["tools"], &tools_at())?
+            }
+            "current_time_reminder" => {
+                let time = item["current_time"].as_str();
+                time.map(|time| format!("The current time is {time}.")).unwrap_or_default()
+            }
+            "compaction" => "[compaction: this model cannot read the earlier conversation]".into(),
+            kind if is_hosted(kind) => return Ok(()),
+            _ => return self.conversation_item(json::typed(at, item)?, at),
+        };
+        if !notice.is_empty() {
+            self.say("system", notice);
+        }
+        Ok(())
+    }
+
+    fn conversation_item(&mut self, item: Item, at: &str) -> Result<(), ApiError> {
         let missing = |field: &str| ApiError::field(&format!("{at}.{field}"), "missing field");
         match item.kind.as_deref().unwrap_or("message") {
             "message" => self.message(item, at),
@@ -117,15 +179,10 @@ impl<'a> History<'a> {
             "function_call_output" | "custom_tool_call_output" => {
                 let output = item.output.ok_or_else(|| missing("output"))?;
                 let text = output.into_result(&format!("{at}.output"))?;
-                self.end_turn();
-                let (id, nth) = (item.call_id.as_deref(), self.messages.len());
-                let tool = self.pairs.result(id, nth, &format!("{at}.call_id"))?;
-                self.messages.push(ask::result(text, tool));
+                self.result(item.call_id.as_deref(), text, at)?;
                 self.pin(item.cache_control);
                 Ok(())
             }
-            // What tools of the provider's own servers did: there are none here.
-            other if other.ends_with("_call") || other.ends_with("_call_output") => Ok(()),
             other => Err(ApiError::field(
                 &format!("{at}.type"),
                 format_args!("input items of type `{other}` are not supported"),
@@ -146,15 +203,21 @@ impl<'a> History<'a> {
         Ok(())
     }
 
+    fn result(&mut self, id: Option<&str>, text: String, at: &str) -> Result<(), ApiError> {
+        self.end_turn();
+        let tool = self.pairs.result(id, self.messages.len(), &format!("{at}.call_id"))?;
+        self.messages.push(ask::result(text, tool));
+        Ok(())
+    }
+
     fn message(&mut self, item: Item, at: &str) -> Result<(), ApiError> {
         let missing = |field: &str| ApiError::field(&format!("{at}.{field}"), "missing field");
-        let content = item.content.ok_or_else(|| missing("content"))?;
-        let pin = match &content {
-            Content::Blocks(blocks) => last_pin(blocks),
-            Content::Text(_) => None,
-        };
-        let text = content.into_text(&format!("{at}.content"))?;
-        match item.role.as_deref() {
+        let mut blocks = item.content.ok_or_else(|| missing("content"))?.into_blocks();
+        let (pin, role) = (last_pin(&blocks), item.role.as_deref());
+        let emptied = self.volatile.strip(role.unwrap_or_default(), &mut blocks, &mut self.omitted);
+        let text = Content::Blocks(blocks).into_text(&format!("{at}.content"))?;
+        match role {
+            _ if emptied => self.end_turn(),
             Some("user") => self.say("user", text),
             Some("system" | "developer") => self.say("system", text),
             Some("assistant") => {
@@ -211,6 +274,15 @@ impl<'a> History<'a> {
             let messages = self.messages.len() + usize::from(self.turn.is_some());
             self.pins.push(Pin::new(messages, &control));
         }
+    }
+}
+
+/// Whether items of this type belong to the provider's own tools, which do not exist here.
+fn is_hosted(kind: &str) -> bool {
+    match kind.trim_end_matches("_output") {
+        "function_call" | "custom_tool_call" => false,
+        "program" | "reasoning_deadline" => true,
+        kind => kind.ends_with("_call") || kind.starts_with("mcp_"),
     }
 }
 

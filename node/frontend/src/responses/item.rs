@@ -2,7 +2,8 @@
 //! by the same hands: what is told of an item on the way goes to a [`Sink`].
 
 use super::Frame;
-use super::tools::{Known, TEXT_ARGUMENT};
+use super::tools::{Kind, Known, TEXT_ARGUMENT};
+use crate::logprobs::{self, Scored};
 use crate::stream::Piece;
 use serde_json::{Value, json};
 
@@ -22,7 +23,7 @@ impl Sink for Silent {
 /// An item that is not complete.
 enum Open {
     Reasoning { id: String, text: String },
-    Message { id: String, text: String },
+    Message { id: String, text: String, tokens: Vec<Scored> },
     Call { id: String, call_id: String, tool: Known, arguments: String },
 }
 
@@ -30,6 +31,8 @@ enum Open {
 #[derive(Default)]
 pub(super) struct Items {
     open: Option<Open>,
+    /// The tokens of the next text.
+    scored: Vec<Scored>,
     pub(super) done: Vec<Value>,
 }
 
@@ -37,9 +40,11 @@ impl Items {
     pub(super) fn piece(&mut self, frame: &Frame, piece: &Piece, sink: &mut impl Sink) {
         let at = self.done.len();
         match (piece, &mut self.open) {
-            (Piece::Text(more), Some(Open::Message { id, text })) => {
+            (Piece::Logprobs(tokens), _) => self.scored.clone_from(tokens),
+            (Piece::Text(more), Some(Open::Message { id, text, tokens })) => {
                 text.push_str(more);
-                tell_text(sink, id, at, more);
+                tell_text(sink, id, at, more, &self.scored);
+                tokens.append(&mut self.scored);
             }
             (Piece::Reasoning(more), Some(Open::Reasoning { id, text })) => {
                 text.push_str(more);
@@ -50,8 +55,8 @@ impl Items {
                 Some(Open::Call { id, tool, arguments, .. }),
             ) => {
                 arguments.push_str(fragment);
-                // A tool that takes text is told of when its text can be read.
-                if !tool.takes_text {
+                // Other kinds of call are sent when their arguments are complete.
+                if tool.kind == Kind::Function {
                     sink.tell(
                         "response.function_call_arguments.delta",
                         || json!({ "item_id": id, "output_index": at, "delta": fragment }),
@@ -68,28 +73,35 @@ impl Items {
         let at = self.done.len();
         let id = |kind: &str| format!("{kind}_{}{at:02x}", frame.request);
         let (open, first) = match piece {
-            Piece::Text(text) => (Open::Message { id: id("msg"), text: text.clone() }, text),
+            Piece::Text(text) => {
+                let tokens = std::mem::take(&mut self.scored);
+                (Open::Message { id: id("msg"), text: text.clone(), tokens }, text)
+            }
             Piece::Reasoning(text) => (Open::Reasoning { id: id("rs"), text: text.clone() }, text),
             Piece::CallStart { index, name } => {
-                let known = frame.echo.tools.called(name).cloned();
+                let known = frame.echo.tools.get(name).cloned();
                 let tool = known.unwrap_or_else(|| Known::plain(name.clone()));
-                let id = id(if tool.takes_text { "ctc" } else { "fc" });
+                let id = id(match tool.kind {
+                    Kind::Function => "fc",
+                    Kind::Custom => "ctc",
+                    Kind::Search => "tsc",
+                });
                 let call_id = format!("call_{}{index:02x}", frame.request);
                 (Open::Call { id, call_id, tool, arguments: String::new() }, name)
             }
-            Piece::CallArguments { .. } => return,
+            Piece::CallArguments { .. } | Piece::Logprobs(_) => return,
         };
         let added = open.item(frame, "in_progress", true);
         sink.tell("response.output_item.added", || json!({ "output_index": at, "item": added }));
         match &open {
-            Open::Message { id, .. } => {
+            Open::Message { id, tokens, .. } => {
                 sink.tell("response.content_part.added", || {
                     json!({
                         "item_id": id, "output_index": at, "content_index": 0,
-                        "part": part(""),
+                        "part": part("", &[]),
                     })
                 });
-                tell_text(sink, id, at, first);
+                tell_text(sink, id, at, first, tokens);
             }
             Open::Reasoning { id, .. } => {
                 sink.tell("response.reasoning_summary_part.added", || {
@@ -110,17 +122,17 @@ impl Items {
         let Some(open) = self.open.take() else { return };
         let at = self.done.len();
         match &open {
-            Open::Message { id, text } => {
+            Open::Message { id, text, tokens } => {
                 sink.tell("response.output_text.done", || {
                     json!({
                         "item_id": id, "output_index": at, "content_index": 0,
-                        "text": text, "logprobs": [],
+                        "text": text, "logprobs": logprobs::list(tokens),
                     })
                 });
                 sink.tell("response.content_part.done", || {
                     json!({
                         "item_id": id, "output_index": at, "content_index": 0,
-                        "part": part(text),
+                        "part": part(text, tokens),
                     })
                 });
             }
@@ -137,7 +149,8 @@ impl Items {
                     })
                 });
             }
-            Open::Call { id, tool, arguments, .. } if tool.takes_text => {
+            Open::Call { tool, .. } if tool.kind == Kind::Search => {}
+            Open::Call { id, tool, arguments, .. } if tool.kind == Kind::Custom => {
                 let input = free_text(arguments);
                 sink.tell(
                     "response.custom_tool_call_input.delta",
@@ -178,8 +191,8 @@ impl Open {
     /// The item; `bare` when nothing of it has been told yet.
     fn item(&self, frame: &Frame, status: &str, bare: bool) -> Value {
         match self {
-            Self::Message { id, text } => {
-                let content = if bare { json!([]) } else { json!([part(text)]) };
+            Self::Message { id, text, tokens } => {
+                let content = if bare { json!([]) } else { json!([part(text, tokens)]) };
                 json!({
                     "type": "message", "id": id, "status": status, "role": "assistant",
                     "content": content,
@@ -194,12 +207,17 @@ impl Open {
                 item
             }
             Self::Call { id, call_id, tool, arguments } => {
-                let mut item = match tool.takes_text {
-                    true => json!({
+                let mut item = match tool.kind {
+                    Kind::Search => json!({
+                        "type": "tool_search_call", "id": id, "call_id": call_id,
+                        "execution": "client", "status": status,
+                        "arguments": serde_json::from_str(arguments).unwrap_or(json!({})),
+                    }),
+                    Kind::Custom => json!({
                         "type": "custom_tool_call", "id": id, "call_id": call_id,
                         "name": tool.name, "input": free_text(arguments),
                     }),
-                    false => json!({
+                    Kind::Function => json!({
                         "type": "function_call", "id": id, "call_id": call_id,
                         "name": tool.name, "arguments": arguments, "status": status,
                     }),
@@ -222,21 +240,23 @@ fn free_text(arguments: &str) -> String {
     }
 }
 
-fn part(text: &str) -> Value {
-    json!({ "type": "output_text", "text": text, "annotations": [], "logprobs": [] })
+fn part(text: &str, tokens: &[Scored]) -> Value {
+    let logprobs = logprobs::list(tokens);
+    json!({ "type": "output_text", "text": text, "annotations": [], "logprobs": logprobs })
 }
 
 fn summary(text: &str) -> Value {
     json!({ "type": "summary_text", "text": text })
 }
 
-fn tell_text(sink: &mut impl Sink, id: &str, at: usize, delta: &str) {
+fn tell_text(sink: &mut impl Sink, id: &str, at: usize, delta: &str, tokens: &[Scored]) {
     if delta.is_empty() {
         return;
     }
     sink.tell("response.output_text.delta", || {
         json!({
-            "item_id": id, "output_index": at, "content_index": 0, "delta": delta, "logprobs": [],
+            "item_id": id, "output_index": at, "content_index": 0, "delta": delta,
+            "logprobs": logprobs::list(tokens),
         })
     });
 }

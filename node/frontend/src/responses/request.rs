@@ -3,16 +3,18 @@
 use super::Echo;
 use super::history::History;
 use super::record::{Draft, Recalled, said, unknown_previous};
-use super::tools::{ToolTable, repeated};
+use super::tools::{Origin, Tools, repeated};
 use crate::ask::{self, Ask, Pin, SamplingAsk, ToolChoice};
+use crate::controls;
 use crate::error::ApiError;
-use crate::json;
+use crate::json::{self, Lenient};
 use crate::limits::{self, MESSAGES_MAX};
 use crate::nvext::NvExt;
 use crate::seal::Seal;
 use crate::text_format::{self, Described};
+use crate::variables;
+use crate::volatile::VolatileLines;
 use crate::weight::weight;
-use model::Message;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -25,7 +27,6 @@ struct ResponsesRequest {
     tool_choice: Option<Value>,
     parallel_tool_calls: Option<bool>,
     max_output_tokens: Option<i64>,
-    max_tool_calls: Option<i64>,
     temperature: Option<f64>,
     top_p: Option<f64>,
     top_k: Option<i64>,
@@ -34,6 +35,9 @@ struct ResponsesRequest {
     presence_penalty: Option<f64>,
     frequency_penalty: Option<f64>,
     top_logprobs: Option<i64>,
+    repetition_penalty: Lenient<f64>,
+    logit_bias: Lenient<Map<String, Value>>,
+    chat_template_kwargs: Lenient<Map<String, Value>>,
     stream: Option<bool>,
     text: Option<Text>,
     reasoning: Option<Map<String, Value>>,
@@ -43,7 +47,6 @@ struct ResponsesRequest {
     conversation: Option<Value>,
     prompt: Option<Value>,
     background: Option<bool>,
-    truncation: Option<String>,
     metadata: Option<Map<String, Value>>,
     prompt_cache_key: Option<String>,
     safety_identifier: Option<String>,
@@ -54,7 +57,6 @@ struct ResponsesRequest {
 #[derive(Deserialize)]
 struct Text {
     format: Option<Value>,
-    verbosity: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -70,6 +72,7 @@ pub(crate) fn read(
     body: &[u8],
     seal: &Seal,
     mut recalled: Recalled,
+    volatile: &VolatileLines,
 ) -> Result<(Ask, Echo), ApiError> {
     let mut request: ResponsesRequest = json::parse(body)?;
     if let Some(Value::Array(items)) = &request.input {
@@ -84,11 +87,11 @@ pub(crate) fn read(
         request.seed,
     )?;
     let max_tokens = ask::max_tokens("max_output_tokens", request.max_output_tokens)?;
-    let (mut table, shown, tool_pin) =
-        ToolTable::read(request.tools.as_deref().unwrap_or_default())?;
-    let mut history = History::new(seal, &table);
+    let mut tools = Tools::default();
+    tools.read(request.tools.as_deref().unwrap_or_default(), "tools", Origin::Head)?;
+    let mut history = History::new(seal, &mut tools, volatile);
     if let Some(instructions) = request.instructions.clone().filter(|text| !text.is_empty()) {
-        history.say("system", instructions);
+        history.instructions(instructions)?;
     }
     let previous = match (&request.previous_response_id, recalled.previous.take()) {
         (Some(_), Some((record, items))) => {
@@ -109,11 +112,11 @@ pub(crate) fn read(
     };
     let keep = request.store.unwrap_or(true).then(|| Draft { previous, input: input.clone() });
     history.items("input", input)?;
-    let (messages, mut pins) = history.end();
-    if let Some(control) = tool_pin {
-        pins.push(Pin::new(1, &control));
-    }
-    let (tool_choice, allowed) = read_choice(request.tool_choice.as_ref(), &table, &shown)?;
+    let effort = request.reasoning.as_ref().and_then(|reasoning| reasoning.get("effort")?.as_str());
+    let effort = history.effort.take().or(effort.map(str::to_owned));
+    let mut history = history.end();
+    history.pins.extend(tools.pin.iter().map(|control| Pin::new(1, control)));
+    let (tool_choice, allowed) = read_choice(request.tool_choice.as_ref(), &tools)?;
     let format = match request.text.as_ref().and_then(|text| text.format.clone()) {
         None | Some(Value::Null) => None,
         Some(format) => {
@@ -124,25 +127,40 @@ pub(crate) fn read(
     };
     let mut nvext = NvExt::read(request.nvext.clone())?;
     nvext.cache_salt = nvext.cache_salt.or_else(|| request.cache_salt.clone());
-    let ask = Ask {
+    let wanted = |what: &str| request.include.iter().flatten().any(|name| name == what);
+    let top = request.top_logprobs.unwrap_or(0);
+    let controls = controls::Requested {
+        frequency_penalty: request.frequency_penalty,
+        presence_penalty: request.presence_penalty,
+        repetition_penalty: request.repetition_penalty.0,
+        logit_bias: request.logit_bias.0.take(),
+        logprobs: (top > 0 || wanted("message.output_text.logprobs")).then_some(top),
+    };
+    let mut ask = Ask {
         model: request.model.clone().filter(|name| !name.is_empty()),
-        messages,
-        tools: shown.into(),
+        controls: controls.clamped(),
+        template: variables::Requested::openai(effort, request.chat_template_kwargs.0.take()),
         tool_choice,
         allowed,
-        strict: table.take_strict(),
+        strict: tools.strict,
         format,
         parallel_calls: request.parallel_tool_calls.unwrap_or(true),
         max_tokens,
         sampling,
         stream: request.stream.unwrap_or(false),
         nvext,
-        pins,
-        ..Ask::default()
+        ..history
     };
-    let wanted = |what: &str| request.include.iter().flatten().any(|name| name == what);
+    tools.toolbox.equip(&mut ask);
+    volatile.strip_opening(&mut ask);
     let seal = wanted("reasoning.encrypted_content").then(|| seal.clone());
-    let echo = Echo { fields: fields(request), seal, keep, unkept: None, tools: table };
+    let controls = vec![
+        ("frequency_penalty", controls::penalty(request.frequency_penalty).into()),
+        ("presence_penalty", controls::penalty(request.presence_penalty).into()),
+        ("top_logprobs", ask.controls.logprobs.unwrap_or(0).into()),
+    ];
+    let echo =
+        Echo { fields: fields(request), controls, seal, keep, unkept: None, tools: tools.table };
     let shown = ask.messages.iter().chain(&*ask.tools);
     let shown = shown.map(|message| weight(message)).sum();
     Ok((ask, echo.bounded(shown)))
@@ -171,17 +189,14 @@ fn refuse_unsupported(request: &ResponsesRequest) -> Result<(), ApiError> {
     if request.background == Some(true) {
         return refuse("background", "background responses are not supported");
     }
-    if request.top_logprobs.is_some_and(|n| n != 0) {
-        return refuse("top_logprobs", "log probabilities are not supported");
-    }
     Ok(())
 }
 
 fn read_choice(
     choice: Option<&Value>,
-    table: &ToolTable,
-    shown: &[Message],
+    known: &Tools,
 ) -> Result<(ToolChoice, Option<Vec<String>>), ApiError> {
+    let shown = &known.toolbox.choosable();
     let mut allowed = None;
     let word = |word: &str, at: &str| match word {
         "auto" => Ok(ToolChoice::Auto),
@@ -203,16 +218,21 @@ fn read_choice(
                 Some("function" | "custom") => {
                     let name = text("name")
                         .ok_or_else(|| ApiError::field("tool_choice.name", "missing field"))?;
-                    ToolChoice::Named(table.shown(text("namespace"), name))
+                    ToolChoice::Named(known.shown(text("namespace"), name))
                 }
+                Some("tool_search") => ToolChoice::Named(known.search()),
                 Some("allowed_tools") => {
                     const AT: &str = "tool_choice.tools";
                     let tools = object.get("tools").and_then(Value::as_array);
                     let tools = tools.ok_or_else(|| ApiError::field(AT, "expected a list"))?;
                     let name = |tool: &Value| {
+                        if tool["type"] == "tool_search" {
+                            return Some(known.search())
+                                .filter(|name| known.table.contains_key(name));
+                        }
                         let runs_here = ["function", "custom"].iter().any(|k| tool["type"] == *k);
                         let name = tool["name"].as_str().filter(|_| runs_here)?;
-                        Some(table.shown(tool["namespace"].as_str(), name))
+                        Some(known.shown(tool["namespace"].as_str(), name))
                     };
                     let names = tools.iter().map(name).collect();
                     allowed = Some(ask::allowed(AT, names, shown)?);
@@ -248,29 +268,23 @@ fn repeated_format(mut format: Value) -> Value {
     format
 }
 
-/// The fields of the response object that repeat the request, defaults filled in.
+/// The fields of the response object that repeat the request. Those without effect, and controls
+/// until they are confirmed, have their neutral values.
 fn fields(request: ResponsesRequest) -> Map<String, Value> {
-    let reasoning = request.reasoning.unwrap_or_default();
-    let part = |key: &str| reasoning.get(key).cloned().unwrap_or(Value::Null);
-    let (format, verbosity) =
-        request.text.map_or((None, None), |text| (text.format, text.verbosity));
+    let format = request.text.and_then(|text| text.format);
     let format = format.filter(Value::is_object).map(repeated_format);
-    let mut text = json!({ "format": format.unwrap_or(json!({ "type": "text" })) });
-    if let Some(verbosity) = verbosity {
-        text["verbosity"] = verbosity.into();
-    }
+    let text = json!({ "format": format.unwrap_or(json!({ "type": "text" })) });
     let fields = json!({
         "background": false,
-        "frequency_penalty": request.frequency_penalty.unwrap_or(0.0),
+        "frequency_penalty": 0.0,
         "instructions": request.instructions,
         "max_output_tokens": request.max_output_tokens,
-        "max_tool_calls": request.max_tool_calls,
+        "max_tool_calls": null,
         "metadata": request.metadata.unwrap_or_default(),
         "parallel_tool_calls": request.parallel_tool_calls.unwrap_or(true),
-        "presence_penalty": request.presence_penalty.unwrap_or(0.0),
+        "presence_penalty": 0.0,
         "previous_response_id": request.previous_response_id,
         "prompt_cache_key": request.prompt_cache_key,
-        "reasoning": { "effort": part("effort"), "summary": part("summary") },
         "safety_identifier": request.safety_identifier,
         "service_tier": "default",
         "store": request.store.unwrap_or(true),
@@ -280,7 +294,7 @@ fn fields(request: ResponsesRequest) -> Map<String, Value> {
         "tools": repeated(request.tools.unwrap_or_default()),
         "top_logprobs": 0,
         "top_p": request.top_p.unwrap_or(1.0),
-        "truncation": request.truncation.unwrap_or("disabled".into()),
+        "truncation": "disabled",
     });
     match fields {
         Value::Object(fields) => fields,

@@ -59,6 +59,10 @@ impl Writer for ResponsesWriter {
         self.tell("response.in_progress", &response, out);
     }
 
+    fn confirm_controls(&mut self) {
+        self.frame.echo.confirm_controls();
+    }
+
     fn began(&mut self, _: &Usage, _: &mut String) {}
 
     fn piece(&mut self, piece: &Piece, out: &mut String) {

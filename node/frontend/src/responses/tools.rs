@@ -1,41 +1,78 @@
-//! Tools as Responses knows them: functions, functions in namespaces, and tools that take free text.
+//! Tools as Responses knows them: functions, namespaces, free-text tools and tool search.
 
 use crate::ask;
 use crate::content::CacheControl;
 use crate::error::ApiError;
-use crate::json;
+use crate::json::{self, Lenient};
 use crate::limits::{self, TOOL_NAME_MAX, TOOLS_MAX, ToolNames};
 use crate::text_format::Strict;
-use model::Message;
+use crate::toolbox::Toolbox;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// How a tool that the prompt shows is called in the dialect.
+/// Each kind of tool has its own type of call item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Function,
+    /// Takes one text instead of an object.
+    Custom,
+    /// A tool search that the client runs.
+    Search,
+}
+
+/// A tool as the client knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Known {
-    /// As the prompt shows it.
-    shown: String,
     pub(super) name: String,
     pub(super) namespace: Option<String>,
-    /// It takes one text instead of an object.
-    pub(super) takes_text: bool,
+    pub(super) kind: Kind,
 }
 
 impl Known {
     /// A function of this name in no namespace.
     pub(super) fn plain(name: String) -> Self {
-        Self { shown: name.clone(), name, namespace: None, takes_text: false }
+        Self { name, namespace: None, kind: Kind::Function }
     }
 }
 
-/// The tools of a request.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ToolTable {
-    known: Vec<Known>,
-    /// Names of tools outside of namespaces.
+/// The tools of a request by their names in the prompt.
+pub(super) type ToolTable = BTreeMap<String, Known>;
+
+/// Where tools are listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Before the conversation starts.
+    Head,
+    /// Within the conversation.
+    Added,
+    /// In a search result, which loads deferred tools too.
+    Found,
+}
+
+/// The tools of a request while it is read.
+#[derive(Default)]
+pub(super) struct Tools {
+    pub(super) table: ToolTable,
+    pub(super) toolbox: Toolbox,
+    pub(super) strict: Vec<Strict>,
+    pub(super) pin: Option<CacheControl>,
+    /// Names in the prompt, by namespace and name.
+    shown: BTreeMap<(Option<String>, String), String>,
+    /// Names of tools outside namespaces.
     plain: BTreeSet<String>,
-    strict: Vec<Strict>,
+    /// The provider's tool search does not run here, so nothing would load a deferred tool.
+    hosted_search: bool,
+    /// Tools that configuration updates have named so far.
+    updated: usize,
+}
+
+/// One list of tools while it is read.
+struct List {
+    origin: Origin,
+    names: ToolNames,
+    /// What the model is told.
+    notices: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -48,6 +85,7 @@ struct Tool {
     description: Option<String>,
     parameters: Option<Value>,
     strict: Option<bool>,
+    defer_loading: Lenient<bool>,
     /// Chat Completions nests a function here; some clients send that.
     function: Option<Function>,
     tools: Option<Vec<Value>>,
@@ -65,42 +103,53 @@ struct Function {
 /// The one argument of a tool that takes free text.
 pub(super) const TEXT_ARGUMENT: &str = "input";
 
-impl ToolTable {
-    /// Reads the tools into what the prompt shows; a pin on one comes back too.
+/// The name of the client's tool search, and a namespace that sets it apart from functions.
+const SEARCH: &str = "tool_search";
+const SEARCH_NAMESPACE: &str = "client";
+
+/// Whether the model is offered this tool. The provider's own tools do not exist here.
+fn is_offered(tool: &Value) -> bool {
+    match tool["type"].as_str() {
+        Some(SEARCH) => tool["execution"] == "client",
+        kind => matches!(kind, Some("function" | "custom" | "namespace")),
+    }
+}
+
+impl Tools {
+    /// Reads the list at the path `at`. Returns the text that tells the model of the tools, unless
+    /// they are in the head of the prompt.
     pub(super) fn read(
+        &mut self,
         tools: &[Value],
-    ) -> Result<(Self, Vec<Message>, Option<CacheControl>), ApiError> {
-        let mut table = Self::default();
-        let (mut shown, mut pin) = (Vec::new(), None);
-        limits::at_most("tools", "tools", tools.len(), TOOLS_MAX)?;
-        let mut names = ToolNames::new(TOOL_NAME_MAX);
-        // Tools outside of namespaces keep their names, wherever they stand.
-        table.plain = tools
+        at: &str,
+        origin: Origin,
+    ) -> Result<String, ApiError> {
+        limits::at_most(at, "tools", tools.len(), TOOLS_MAX)?;
+        self.hosted_search |= tools.iter().any(|tool| tool["type"] == SEARCH && !is_offered(tool));
+        // Tools outside namespaces keep their names, wherever they are in the list.
+        let plain = tools
             .iter()
             .filter(|tool| tool["type"] != "namespace")
-            .filter_map(|tool| tool.pointer("/function/name").or(tool.get("name"))?.as_str())
-            .map(str::to_owned)
-            .collect();
+            .filter_map(|tool| tool.pointer("/function/name").or(tool.get("name"))?.as_str());
+        self.plain.extend(plain.map(str::to_owned));
+        let mut list = List { origin, names: ToolNames::new(TOOL_NAME_MAX), notices: Vec::new() };
         for (i, tool) in tools.iter().enumerate() {
-            let at = format!("tools[{i}]");
-            table.add(tool, None, &at, &mut names, &mut shown, &mut pin)?;
+            self.add(tool, None, &format!("{at}[{i}]"), &mut list)?;
         }
-        Ok((table, shown, pin))
+        Ok(list.notices.join("\n"))
     }
 
     fn add(
         &mut self,
-        tool: &Value,
+        json: &Value,
         namespace: Option<&str>,
         at: &str,
-        names: &mut ToolNames,
-        shown: &mut Vec<Message>,
-        pin: &mut Option<CacheControl>,
+        list: &mut List,
     ) -> Result<(), ApiError> {
         let missing = |field: &str| ApiError::field(&format!("{at}.{field}"), "missing field");
-        let mut tool: Tool = json::typed(at, tool.clone())?;
+        let mut tool: Tool = json::typed(at, json.clone())?;
         if let Some(control) = tool.cache_control.take() {
-            *pin = Some(control);
+            self.pin = Some(control);
         }
         let name_at = match tool.function.is_some() {
             true => format!("{at}.function.name"),
@@ -112,71 +161,121 @@ impl ToolTable {
             tool.parameters = function.parameters;
             tool.strict = function.strict;
         }
-        let takes_text = match tool.kind.as_deref() {
-            Some("function") => false,
-            Some("custom") => true,
+        let (kind, scope, name) = match tool.kind.as_deref() {
+            Some("function") => (Kind::Function, namespace, tool.name),
+            Some("custom") => (Kind::Custom, namespace, tool.name),
+            Some(SEARCH) if is_offered(json) => {
+                (Kind::Search, Some(SEARCH_NAMESPACE), Some(SEARCH.into()))
+            }
             Some("namespace") if namespace.is_none() => {
                 let name = tool.name.ok_or_else(|| missing("name"))?;
                 for (i, inner) in tool.tools.unwrap_or_default().iter().enumerate() {
-                    let at = format!("{at}.tools[{i}]");
-                    self.add(inner, Some(&name), &at, names, shown, pin)?;
+                    self.add(inner, Some(&name), &format!("{at}.tools[{i}]"), list)?;
                 }
                 return Ok(());
             }
-            // Tools that the provider's own servers run: there are none here.
             Some(_) => return Ok(()),
             None => return Err(missing("type")),
         };
-        let name = tool.name.ok_or_else(|| missing("name"))?;
-        names.form(&name, &name_at)?;
-        names.once(&name, &format!("{}.{name}", namespace.unwrap_or_default()), &name_at)?;
-        // Equal names of two namespaces are told apart by the namespace.
-        let taken =
-            self.plain.contains(&name) || self.known.iter().any(|known| known.shown == name);
-        let shown_name = match namespace {
-            Some(namespace) if taken => format!("{namespace}__{name}"),
-            _ => name.clone(),
-        };
-        limits::at_most("tools", "tools", shown.len() + 1, TOOLS_MAX)?;
-        limits::schema(&format!("{at}.parameters"), tool.parameters.as_ref())?;
-        let parameters = match takes_text {
-            true => Some(json!({
+        let name = name.ok_or_else(|| missing("name"))?;
+        list.names.form(&name, &name_at)?;
+        if list.origin == Origin::Head {
+            list.names.once(&name, &format!("{}.{name}", scope.unwrap_or_default()), &name_at)?;
+        }
+        let shown = self.name_for(scope, &name);
+        self.table
+            .insert(shown.clone(), Known { name, namespace: namespace.map(Into::into), kind });
+        limits::at_most("tools", "tools", self.shown.len(), TOOLS_MAX)?;
+        let at = format!("{at}.parameters");
+        limits::schema(&at, tool.parameters.as_ref())?;
+        self.strict.retain(|strict| strict.tool != shown);
+        if kind == Kind::Custom {
+            tool.parameters = Some(json!({
                 "type": "object",
                 "properties": { TEXT_ARGUMENT: { "type": "string" } },
                 "required": [TEXT_ARGUMENT],
-            })),
-            false => tool.parameters,
-        };
-        if tool.strict == Some(true) && !takes_text {
-            let at = format!("{at}.parameters");
-            self.strict.push(Strict { tool: shown_name.clone(), at });
+            }));
+        } else if tool.strict == Some(true) {
+            self.strict.push(Strict { tool: shown.clone(), at });
         }
-        shown.push(ask::tool(shown_name.clone(), tool.description, parameters));
-        let namespace = namespace.map(str::to_owned);
-        self.known.push(Known { shown: shown_name, name, namespace, takes_text });
+        let deferred = tool.defer_loading.0 == Some(true) && !self.hosted_search;
+        let definition = ask::tool(shown.clone(), tool.description, tool.parameters);
+        self.toolbox.define(definition, deferred || list.origin != Origin::Head);
+        if list.origin == Origin::Found || list.origin == Origin::Added && !deferred {
+            list.notices.push(self.toolbox.load(&shown));
+        }
         Ok(())
     }
 
-    /// The strict ones, by their names in the prompt.
-    pub(super) fn take_strict(&mut self) -> Vec<Strict> {
-        std::mem::take(&mut self.strict)
+    /// Assigns a tool its name in the prompt. The namespace tells equal names apart.
+    fn name_for(&mut self, namespace: Option<&str>, name: &str) -> String {
+        let taken =
+            self.table.contains_key(name) || namespace.is_some() && self.plain.contains(name);
+        let new = || match taken {
+            true => format!("{}__{name}", namespace.unwrap_or("functions")),
+            false => name.to_owned(),
+        };
+        self.shown.entry((namespace.map(Into::into), name.into())).or_insert_with(new).clone()
     }
 
-    /// The tool behind a name of the prompt.
-    pub(super) fn called(&self, shown: &str) -> Option<&Known> {
-        self.known.iter().find(|known| known.shown == shown)
+    /// Applies the `tools` of a `configuration_update` item; returns the text that tells the model.
+    pub(super) fn update(&mut self, update: &Value, at: &str) -> Result<String, ApiError> {
+        let mut list = List {
+            origin: Origin::Added,
+            names: ToolNames::new(TOOL_NAME_MAX),
+            notices: Vec::new(),
+        };
+        if update["replace"].is_array() {
+            list.notices.push(self.toolbox.remove_all());
+        }
+        for field in ["remove", "replace", "add"] {
+            for (i, entry) in update[field].as_array().into_iter().flatten().enumerate() {
+                let named = self.named_by(entry.get("reference").unwrap_or(entry));
+                // A short entry can name a whole namespace.
+                self.updated += named.len().max(1);
+                limits::at_most(at, "tool updates", self.updated, 4 * TOOLS_MAX)?;
+                if field == "remove" {
+                    list.notices.extend(named.iter().map(|name| self.toolbox.remove(name)));
+                } else if let Some(tool) = entry.get("definition") {
+                    self.add(tool, None, &format!("{at}.{field}[{i}].definition"), &mut list)?;
+                } else {
+                    list.notices.extend(named.iter().map(|name| self.toolbox.load(name)));
+                }
+            }
+        }
+        Ok(list.notices.join("\n"))
     }
 
-    /// The name in the prompt of a tool of the dialect.
+    /// The names in the prompt of the known tools that a reference selects.
+    fn named_by(&self, reference: &Value) -> Vec<String> {
+        let (name, namespace) = (reference["name"].as_str(), reference["namespace"].as_str());
+        let selected = |known: &Known| match reference["type"].as_str() {
+            Some("namespace") => name.is_some() && known.namespace.as_deref() == name,
+            Some(SEARCH) => known.kind == Kind::Search,
+            _ => Some(known.name.as_str()) == name && known.namespace.as_deref() == namespace,
+        };
+        self.table
+            .iter()
+            .filter(|(_, known)| selected(known))
+            .map(|(shown, _)| shown.clone())
+            .collect()
+    }
+
+    /// A tool's name in the prompt.
     pub(super) fn shown(&self, namespace: Option<&str>, name: &str) -> String {
-        let same = |known: &&Known| known.name == name && known.namespace.as_deref() == namespace;
-        self.known.iter().find(same).map_or(name, |known| &known.shown).to_owned()
+        let key = (namespace.map(str::to_owned), name.to_owned());
+        self.shown.get(&key).cloned().unwrap_or(key.1)
+    }
+
+    /// The name in the prompt of the client's tool search.
+    pub(super) fn search(&self) -> String {
+        self.shown(Some(SEARCH_NAMESPACE), SEARCH)
     }
 }
 
 /// Tools as the response object repeats them: what the specification demands is filled in.
-pub(super) fn repeated(tools: Vec<Value>) -> Vec<Value> {
-    let mut tools = tools;
+pub(super) fn repeated(mut tools: Vec<Value>) -> Vec<Value> {
+    tools.retain(is_offered);
     for tool in &mut tools {
         if tool["type"] == "function"
             && let Some(tool) = tool.as_object_mut()

@@ -18,7 +18,7 @@ pub(super) fn find<'a>(models: &'a [ServedModel], name: &str) -> Option<&'a Serv
 }
 
 pub(super) async fn list(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {
-    let dialect = dialect_of(&uri, &headers);
+    let dialect = dialect_of(uri.path(), &headers);
     if let Err(error) = app.keys.admit(&headers) {
         let id = app.request();
         return finish(&id, error.response(dialect, &id.to_string()));
@@ -43,7 +43,7 @@ pub(super) async fn one(
     uri: Uri,
     headers: HeaderMap,
 ) -> Response {
-    let dialect = dialect_of(&uri, &headers);
+    let dialect = dialect_of(uri.path(), &headers);
     let models = app.cluster.models();
     let request = app.request();
     if let Err(error) = app.keys.admit(&headers) {

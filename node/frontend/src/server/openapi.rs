@@ -7,6 +7,7 @@ use crate::json::DEPTH_MAX;
 use crate::limits::{BLOCKS_MAX, MESSAGES_MAX, SCHEMA_BYTES_MAX, TOOLS_MAX};
 use axum::extract::State;
 use axum::response::Response;
+use protocol::controls::TOP_LOGPROBS_MAX;
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
 
@@ -167,37 +168,48 @@ fn schemas() -> Value {
     );
     let tools = list(&object(), TOOLS_MAX);
     let count = json!({ "type": "integer", "minimum": 1 });
+    let number = json!({ "type": "number" });
+    let openai = |required: &[&str], fields: &[(&str, Value)]| {
+        let penalties = ["frequency_penalty", "presence_penalty", "repetition_penalty"];
+        let penalties = penalties.map(|name| (name, number.clone()));
+        body(required, &[fields, &penalties, &[("logit_bias", object())]].concat())
+    };
+    let top = json!({ "type": "integer", "minimum": 0, "maximum": TOP_LOGPROBS_MAX });
     json!({
-        "Chat": body(&["messages"], &[
+        "Chat": openai(&["messages"], &[
             ("messages", chat_messages.clone()), ("tools", tools.clone()),
             ("tool_choice", json!({})), ("parallel_tool_calls", json!({ "type": "boolean" })),
             ("max_completion_tokens", count.clone()), ("max_tokens", count.clone()),
             ("stop", json!({ "anyOf": [text(), list(&text(), 4)] })),
             ("stream_options", object()), ("response_format", object()),
+            ("logprobs", json!({ "type": "boolean" })), ("top_logprobs", top.clone()),
+            ("reasoning_effort", text()), ("chat_template_kwargs", object()),
         ]),
-        "Completion": body(&["prompt"], &[
+        "Completion": openai(&["prompt"], &[
             ("prompt", json!({ "anyOf": [text(), { "type": "array" }] })),
             ("max_tokens", count.clone()),
             ("stop", json!({ "anyOf": [text(), list(&text(), 4)] })),
-            ("stream_options", object()),
+            ("stream_options", object()), ("logprobs", top.clone()),
         ]),
-        "Responses": body(&["input"], &[
+        "Responses": openai(&["input"], &[
             ("input", json!({ "anyOf": [text(), list(&object(), MESSAGES_MAX)] })),
             ("instructions", text()), ("tools", tools.clone()), ("tool_choice", json!({})),
             ("parallel_tool_calls", json!({ "type": "boolean" })),
             ("max_output_tokens", count.clone()), ("include", list(&text(), MESSAGES_MAX)),
             ("reasoning", object()), ("text", object()), ("metadata", object()),
+            ("top_logprobs", top), ("chat_template_kwargs", object()),
         ]),
         "Messages": body(&["messages"], &[
             ("messages", list(&message(&["user", "assistant", "system"]), MESSAGES_MAX)),
             ("system", content.clone()), ("tools", tools.clone()), ("tool_choice", object()),
             ("max_tokens", count), ("stop_sequences", list(&text(), crate::ask::STOP_MAX)),
-            ("thinking", object()), ("output_config", object()),
+            ("thinking", object()), ("output_config", object()), ("chat_template_kwargs", object()),
         ]),
         "Tokenize": {
             "type": "object",
             "properties": {
                 "model": text(), "prompt": text(), "messages": chat_messages, "tools": tools,
+                "reasoning_effort": text(), "chat_template_kwargs": object(),
                 "add_special_tokens": { "type": "boolean" },
                 "add_generation_prompt": { "type": "boolean" },
                 "return_token_strs": { "type": "boolean" },

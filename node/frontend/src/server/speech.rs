@@ -7,6 +7,7 @@ use crate::keeper::Standing;
 use crate::responses::record::{Recalled, Record, Wanted};
 use crate::seal::Seal;
 use crate::stream::{Ending, Piece};
+use crate::volatile::VolatileLines;
 use crate::{chat, completions, messages, responses, sse};
 use bytes::Bytes;
 use protocol::id::TenantId;
@@ -53,7 +54,7 @@ impl Endpoint {
             Self::Completions
         } else if body.get("input").is_some() {
             Self::Responses
-        } else if body.get("system").is_some() {
+        } else if body.get("system").is_some() || body.pointer("/tools/0/input_schema").is_some() {
             Self::Messages
         } else {
             Self::Chat
@@ -76,16 +77,20 @@ impl Endpoint {
         tenant: &TenantId,
         seal: impl FnOnce() -> Seal,
         recalled: Recalled,
+        volatile: &VolatileLines,
     ) -> Result<(Ask, Style), ApiError> {
         Ok(match self {
             Self::Chat => {
-                (bodies.read(tenant, body, List::Chat, chat::request::read_on)?, Style::Chat)
+                let read =
+                    |body: &[u8], known: &mut _| chat::request::read_on(body, known, volatile);
+                (bodies.read(tenant, body, List::Chat, read)?, Style::Chat)
             }
-            Self::Messages => (
-                bodies.read(tenant, body, List::Messages, messages::request::read_on)?,
-                Style::Messages,
-            ),
-            Self::Completions | Self::Responses => self.read(body, seal, recalled)?,
+            Self::Messages => {
+                let read =
+                    |body: &[u8], known: &mut _| messages::request::read_on(body, known, volatile);
+                (bodies.read(tenant, body, List::Messages, read)?, Style::Messages)
+            }
+            Self::Completions | Self::Responses => self.read(body, seal, recalled, volatile)?,
         })
     }
 
@@ -96,13 +101,14 @@ impl Endpoint {
         body: &[u8],
         seal: impl FnOnce() -> Seal,
         recalled: Recalled,
+        volatile: &VolatileLines,
     ) -> Result<(Ask, Style), ApiError> {
         Ok(match self {
-            Self::Chat => (chat::request::read(body)?, Style::Chat),
+            Self::Chat => (chat::request::read(body, volatile)?, Style::Chat),
             Self::Completions => (completions::request::read(body)?, Style::Completions),
-            Self::Messages => (messages::request::read(body)?, Style::Messages),
+            Self::Messages => (messages::request::read(body, volatile)?, Style::Messages),
             Self::Responses => {
-                let (ask, echo) = responses::request::read(body, &seal(), recalled)?;
+                let (ask, echo) = responses::request::read(body, &seal(), recalled, volatile)?;
                 (ask, Style::Responses(Box::new(echo)))
             }
         })
@@ -135,9 +141,17 @@ impl Speech {
             }
             Style::Messages => Self::Messages(messages::Frame { request, model }),
             Style::Responses(echo) => {
-                let frame = responses::Frame { request, model, created, prompt, echo: *echo };
+                let echo = echo.with_effort(ask.variables.effort);
+                let frame = responses::Frame { request, model, created, prompt, echo };
                 Self::Responses(Box::new(frame))
             }
+        }
+    }
+
+    /// The serving node applies the request's controls.
+    pub(crate) fn confirm_controls(&mut self) {
+        if let Self::Responses(frame) = self {
+            frame.echo.confirm_controls();
         }
     }
 

@@ -41,7 +41,7 @@ impl App {
     ) -> Result<(Bytes, body::Held), ApiError> {
         let contexts = self.cluster.models().iter().map(|model| model.context).max();
         let bytes = body::counted_bytes(&self.limits, contexts.unwrap_or_default());
-        let limits = Limits { body_bytes: bytes, ..self.limits };
+        let limits = Limits { body_bytes: bytes, ..self.limits.clone() };
         body::read(headers, body, &limits, &self.receiving).await
     }
 }
@@ -62,8 +62,9 @@ async fn count(
         let bytes = body.len().saturating_add(recalled.bytes());
         let task = app.clone();
         app.prepared(bytes, move |client| {
-            let (ask, _) = endpoint.read(&body, || task.seal(&tenant), recalled)?;
-            let (served, key) = task.resolve(&ask, &tenant)?;
+            let volatile = &task.limits.volatile_lines;
+            let (mut ask, _) = endpoint.read(&body, || task.seal(&tenant), recalled, volatile)?;
+            let (served, key) = task.resolve(&mut ask, &tenant)?;
             prompt::tokens(&ask, &served, &key, &task.cache, client)
         })
         .await
@@ -75,8 +76,8 @@ async fn count(
 
 pub(super) async fn tokenize(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
     reply(app, &headers, body, |app, tenant, body, client| {
-        let read = tokenize::read(body)?;
-        let (served, key) = app.resolve(&read.ask, tenant)?;
+        let mut read = tokenize::read(body, &app.limits.volatile_lines)?;
+        let (served, key) = app.resolve(&mut read.ask, tenant)?;
         let tokenizer = served.model.tokenizer();
         let tokens = match (&read.ask.raw, read.add_special) {
             (None, false) => prompt::tokens(&read.ask, &served, &key, &app.cache, client)?,
@@ -95,7 +96,7 @@ pub(super) async fn tokenize(app: State<Arc<App>>, headers: HeaderMap, body: Bod
 pub(super) async fn detokenize(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
     reply(app, &headers, body, |app, tenant, body, _| {
         let (model, tokens) = tokenize::read_tokens(body)?;
-        let (served, _) = app.resolve(&Ask { model, ..Ask::default() }, tenant)?;
+        let (served, _) = app.resolve(&mut Ask { model, ..Ask::default() }, tenant)?;
         let text = tokenize::text(&tokens, served.model.tokenizer())?;
         Ok(json!({ "prompt": text }).to_string())
     })

@@ -117,6 +117,7 @@ fn speech(endpoint: Endpoint, usage: bool) -> Speech {
         body.to_string().as_bytes(),
         || Seal::of_reasoning(&[1; 32]),
         Recalled::default(),
+        &Default::default(),
     );
     let (ask, style) = read.unwrap();
     Speech::new(style, &ask, "0a1b".into(), "tiny \"quoted\"".into(), 7, 9)

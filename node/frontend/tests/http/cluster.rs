@@ -8,6 +8,7 @@ use frontend::{
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use model::Model;
+use protocol::controls::Logprobs;
 use protocol::hash::{ClientSalt, RoutingKey, Token, tenant_salt};
 use protocol::id::{EngineId, Incarnation, NodeId, Target, TenantId};
 use protocol::plan::{Estimate, Placed, Plan};
@@ -66,6 +67,8 @@ pub(crate) struct Fake {
     /// A model of this name is on its way.
     pub(crate) awaited: Option<&'static str>,
     pub(crate) format: Format,
+    /// The serving node runs an older release.
+    pub(crate) without_controls: bool,
     pub(crate) ids: AtomicU64,
     pub(crate) prompts: Mutex<Vec<(Prompt, Want)>>,
     /// Records that are kept; other nodes of the cluster may share them.
@@ -95,6 +98,7 @@ impl Fake {
             names: vec!["tiny"],
             awaited: None,
             format: Format::of(tiny().processor()),
+            without_controls: false,
             ids: AtomicU64::new(1),
             prompts: Mutex::new(Vec::new()),
             records: Arc::default(),
@@ -166,6 +170,22 @@ fn said(
     items
 }
 
+/// The log probability that the cluster reports for a generated token.
+pub(crate) fn logprob(token: Token) -> f32 {
+    -(token.0 as f32)
+}
+
+/// What comes before `item` if `top` alternatives are wanted. All other tokens are impossible.
+fn scores(item: &StreamItem, top: Option<u8>) -> Option<StreamItem> {
+    let (StreamItem::Tokens(tokens), Some(top)) = (item, top) else { return None };
+    let score = |&token: &Token| {
+        let others = (0..).map(|id| (Token(id), f32::NEG_INFINITY));
+        let all = [(token, logprob(token))].into_iter().chain(others);
+        Logprobs { chosen: logprob(token), top: all.take(top.into()).collect() }
+    };
+    Some(StreamItem::Logprobs(tokens.iter().map(score).collect()))
+}
+
 /// Counts its end as a cancellation.
 struct OnDrop(Arc<Semaphore>);
 
@@ -207,6 +227,10 @@ impl Cluster for Fake {
 
     fn serve(&self, prompt: Prompt, want: Want) -> BoxFuture<'static, Result<Served, Refusal>> {
         let (items, hang) = self.items(prompt.tokens.len() as u32);
+        let without_controls = self.without_controls;
+        let top = prompt.controls.logprobs.filter(|_| !without_controls);
+        let items =
+            items.into_iter().flat_map(move |item| [scores(&item, top), Some(item)]).flatten();
         self.prompts.lock().unwrap().push((prompt, want));
         self.came.add_permits(1);
         match &self.script {
@@ -238,7 +262,7 @@ impl Cluster for Fake {
                 cancelled.add_permits(1);
             }
         });
-        async { Ok(served(receiver)) }.boxed()
+        async move { Ok(Served { without_controls, ..served(receiver) }) }.boxed()
     }
 
     fn sealing_secret(&self, _: &TenantId) -> [u8; 32] {
@@ -310,6 +334,13 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
+    pub(crate) async fn read(response: axum::response::Response) -> Self {
+        let (parts, body) = response.into_parts();
+        let bytes = axum::body::to_bytes(body, 1 << 24).await.unwrap();
+        let text = String::from_utf8(bytes.to_vec()).unwrap();
+        Self { status: parts.status, headers: parts.headers, text }
+    }
+
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|e| panic!("{e}: {}", self.text))
     }
@@ -322,11 +353,7 @@ pub(crate) fn open() -> Arc<Keys> {
 
 /// Sends one request through the router.
 pub(crate) async fn request(fake: Arc<Fake>, limits: Limits, request: Request<Body>) -> Reply {
-    let response = router(fake, open(), limits).oneshot(request).await.unwrap();
-    let (parts, body) = response.into_parts();
-    let bytes = axum::body::to_bytes(body, 1 << 24).await.unwrap();
-    let text = String::from_utf8(bytes.to_vec()).unwrap();
-    Reply { status: parts.status, headers: parts.headers, text }
+    Reply::read(router(fake, open(), limits).oneshot(request).await.unwrap()).await
 }
 
 pub(crate) fn posted(path: &str, body: impl Into<Body>) -> Request<Body> {

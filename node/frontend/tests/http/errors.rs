@@ -3,6 +3,7 @@
 use crate::cluster::{
     CHAT, COMPLETIONS, Fake, MESSAGES, RESPONSES, Script, post, posted, request, say,
 };
+use crate::node::Node;
 use frontend::Limits;
 use protocol::prompt::Refusal;
 use protocol::time::Span;
@@ -53,7 +54,7 @@ async fn wrong_chat_requests() {
 400 | max_completion_tokens: must be at least 1 | {"messages": USER, "max_completion_tokens": -5}
 400 | max_tokens: invalid type | {"messages": USER, "max_tokens": "many"}
 400 | n: only one choice | {"messages": USER, "n": 2}
-400 | logprobs | {"messages": USER, "logprobs": true}
+400 | logprobs | {"messages": USER, "logprobs": 1}
 400 | temperature: must be between | {"messages": USER, "temperature": 2.5}
 400 | top_p: must be between | {"messages": USER, "top_p": -0.1}
 400 | stop: at most 4 | {"messages": USER, "stop": ["a", "b", "c", "d", "e"]}
@@ -156,7 +157,7 @@ async fn wrong_completions_requests() {
 400 | prompt: token 4000000000 is not in | {"prompt": [1, 4000000000]}
 400 | n: only one choice | {"prompt": "x", "best_of": 2}
 400 | echo: | {"prompt": "x", "echo": true}
-400 | logprobs: | {"prompt": "x", "logprobs": 1}
+400 | logprobs: | {"prompt": "x", "logprobs": "1"}
 400 | suffix: | {"prompt": "x", "suffix": "y"}
 400 | stop: at most 4 | {"prompt": "x", "stop": ["a", "b", "c", "d", "e"]}
 404 | served models: tiny | {"prompt": "x", "model": "gpt"}
@@ -282,4 +283,45 @@ async fn a_byte_order_mark_before_the_body_is_left_out() {
         let reply = request(fake, Limits::default(), marked).await;
         assert_eq!(reply.status, 200, "{path}: {}", reply.text);
     }
+}
+
+/// F4.
+#[tokio::test]
+async fn a_long_prompt_is_refused_with_its_real_count_or_with_more_than() {
+    let small = Node::new(Fake { context: 64, ..Fake::new(say("ok")) }, Limits::default());
+    for path in [CHAT, COMPLETIONS, MESSAGES, RESPONSES] {
+        let body = |words| match (path, "word ".repeat(words)) {
+            (COMPLETIONS, text) => json!({"prompt": text}),
+            (RESPONSES, text) => json!({"input": text}),
+            (_, text) => json!({"messages": [{"role": "user", "content": text}]}),
+        };
+        let count = Node::saying("ok").serve(path, &body(700)).await.1.tokens.len();
+        let error = small.post(path, &body(700)).await.text;
+        assert!(error.contains(&format!(" {count} tokens")) && !error.contains("more"), "{error}");
+        let error = small.post(path, &body(220_000)).await.text;
+        assert!(error.contains("more than "), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_base_url_gets_the_right_path() {
+    for (wrong, right) in [
+        ("/v1/v1/messages?beta=true", MESSAGES),
+        ("/messages/count_tokens", "/v1/messages/count_tokens"),
+        ("/v1/messages/v1/messages", MESSAGES),
+        ("/chat/completions", CHAT),
+        ("/v1//chat/completions/", CHAT),
+        ("/v1/chat/completions/chat/completions", CHAT),
+        ("/api/V1/Completions", COMPLETIONS),
+        ("/v1/responses/responses", RESPONSES),
+        ("/responses/resp_1/input_items", "/v1/responses/resp_1/input_items"),
+        ("/models/org/Name", "/v1/models/org/Name"),
+        ("/v1/tokenize", "/tokenize"),
+    ] {
+        let reply = post(say("ok"), wrong, &json!({})).await;
+        assert_eq!(reply.status, 404, "{wrong}");
+        assert!(reply.text.contains(&format!("did you mean {right}?")), "{}", reply.text);
+        assert_eq!(reply.json()["type"] == "error", right.starts_with(MESSAGES), "{wrong}");
+    }
+    assert!(!post(say("ok"), "/v1/embeddings", &json!({})).await.text.contains("did you mean"));
 }

@@ -86,7 +86,8 @@ async fn a_conversation_goes_on_at_any_node() {
 async fn what_a_request_names_has_the_limit_of_a_body() {
     let node = &nodes(&["yes"])[0];
     let limits = Limits { body_bytes: 200_000, ..Limits::default() };
-    let ask = |body: Value| request(node.clone(), limits, posted(RESPONSES, body.to_string()));
+    let ask =
+        |body: Value| request(node.clone(), limits.clone(), posted(RESPONSES, body.to_string()));
     let hidden = json!({"type": "web_search_call", "note": "x".repeat(60_000)});
     let first = ask(json!({"input": [hidden, {"role": "user", "content": "q"}]})).await;
     assert_eq!(first.status, 200, "{}", first.text);
@@ -153,7 +154,10 @@ async fn what_no_prompt_shows_is_kept_up_to_a_bound() {
         let ask = |item: &Value, tools: &[Value]| json!({"input": [item, user], "tools": tools, "store": true, "stream": stream});
         let (one, _) = responded(node, &ask(&hidden(500_000), &[])).await;
         assert_eq!((&one["store"], one.get("nvext")), (&json!(true), None));
-        for body in [ask(&hidden(2 << 20), &[]), ask(&user, &[hidden(2 << 20)])] {
+        let long = "x".repeat(2 << 20);
+        let deferred =
+            json!({"type": "function", "name": "f", "description": long, "defer_loading": true});
+        for body in [ask(&hidden(2 << 20), &[]), ask(&user, &[deferred])] {
             let (other, _) = responded(node, &body).await;
             assert_eq!((&other["status"], &other["store"]), (&json!("completed"), &json!(false)));
             assert_eq!(other["nvext"]["stored"]["state"], "failed");

@@ -182,6 +182,8 @@ pub(crate) fn response_body(text: &str) -> Value {
                     "message" => &item["content"][0]["text"],
                     "reasoning" => &item["summary"][0]["text"],
                     "function_call" => &item["arguments"],
+                    // Its arguments come without deltas.
+                    "tool_search_call" => &json!(""),
                     _ => &item["input"],
                 };
                 assert_eq!(whole, told.as_str());

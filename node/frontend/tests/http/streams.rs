@@ -150,7 +150,7 @@ async fn silence_is_filled_with_data() {
         (Script::Wait, RESPONSES, response_request(true), "event: response.in_progress"),
     ] {
         let fake = Arc::new(Fake::new(script));
-        let router = frontend::router(fake.clone(), open(), limits);
+        let router = frontend::router(fake.clone(), open(), limits.clone());
         let response = router.oneshot(posted(path, body.to_string())).await.unwrap();
         assert_eq!(response.status(), 200);
         assert_eq!(response.headers()["content-type"], "text/event-stream; charset=utf-8");

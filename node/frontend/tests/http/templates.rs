@@ -64,8 +64,19 @@ const NAMES: &str = concat!(
     "{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}",
 );
 
+/// Has a thinking switch, two effort levels and a variable of its own.
+const SWITCHED: &str = concat!(
+    "{% if reasoning_effort is defined %}{% if reasoning_effort not in ['low', 'high'] %}",
+    "{{ raise_exception('Unknown effort') }}{% endif %}effort {{ reasoning_effort }} {% endif %}",
+    "{% if mood %}{{ mood }} {% endif %}{% if thinking_budget %}{{ thinking_budget }} {% endif %}",
+    "{% for message in messages %}",
+    "{{ '<|im_start|>' + message.role + '\n' + message.content + '<|im_end|>\n' }}{% endfor %}",
+    "{% if add_generation_prompt %}{{ '<|im_start|>assistant\n<think>\n' }}",
+    "{% if enable_thinking is false %}{{ '\n</think>\n\n' }}{% endif %}{% endif %}",
+);
+
 /// The fixture with another template; `rename` also rewrites its tokenizer's control tokens.
-fn variant(template: &str, rename: &[(&str, &str)]) -> Arc<Model> {
+pub(crate) fn variant(template: &str, rename: &[(&str, &str)]) -> Arc<Model> {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/tiny-qwen3");
     let folder = tempfile::tempdir().unwrap();
     for entry in std::fs::read_dir(&fixture).unwrap() {
@@ -104,6 +115,12 @@ fn smollm2() -> Arc<Model> {
 pub(crate) fn strict() -> Arc<Model> {
     static STRICT_MODEL: OnceLock<Arc<Model>> = OnceLock::new();
     STRICT_MODEL.get_or_init(|| variant(STRICT, &[])).clone()
+}
+
+/// A template that reads variables.
+pub(crate) fn switched() -> Arc<Model> {
+    static SWITCHED_MODEL: OnceLock<Arc<Model>> = OnceLock::new();
+    SWITCHED_MODEL.get_or_init(|| variant(SWITCHED, &[])).clone()
 }
 
 /// A template that names the tool of each result.

@@ -1,0 +1,66 @@
+//! Answers for unknown paths and methods. The usual cause is a wrong base URL.
+
+use super::{App, dialect_of, finish, routes};
+use crate::error::{ApiError, Kind};
+use axum::extract::State;
+use axum::http::{HeaderMap, Method, Uri};
+use axum::response::Response;
+use std::sync::Arc;
+
+const BASE_URLS: &str = "The base URL is this node's address plus /v1 for OpenAI clients, and the \
+                         address alone for Anthropic clients";
+
+pub(super) async fn path(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {
+    let path = uri.path();
+    let meant = meant(path);
+    let advice = match &meant {
+        Some(meant) => format!("did you mean {meant}?"),
+        None => "/openapi.json lists the endpoints.".to_owned(),
+    };
+    let message = format!("there is no endpoint at {path}; {advice} {BASE_URLS}");
+    let (id, dialect) = (app.request(), dialect_of(meant.as_deref().unwrap_or(path), &headers));
+    finish(&id, ApiError::new(Kind::NoPath, message).response(dialect, &id.to_string()))
+}
+
+pub(super) async fn method(
+    app: State<Arc<App>>,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Response {
+    // `/v1/responses/responses` fits the route of a stored response.
+    if meant(uri.path()).is_some_and(|meant| meant != uri.path()) {
+        return path(app, uri, headers).await;
+    }
+    let error = ApiError::new(Kind::NoMethod, format!("{method} is not allowed at {}", uri.path()));
+    let id = app.request();
+    finish(&id, error.response(dialect_of(uri.path(), &headers), &id.to_string()))
+}
+
+/// The endpoint that `path` ends with, ignoring `/v1`, case and extra slashes.
+fn meant(path: &str) -> Option<String> {
+    /// Segments at the end of the path that are compared.
+    const TAIL: usize = 6;
+    let given: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+    let mut routes: Vec<&str> = routes().into_iter().map(|(route, _)| route).collect();
+    routes.sort_by_key(|route| (route.contains('{'), std::cmp::Reverse(route.len())));
+    let tails = || (given.len().saturating_sub(TAIL)..given.len()).map(|at| &given[at..]);
+    routes.into_iter().find_map(|route| tails().find_map(|tail| filled(route, tail)))
+}
+
+/// `route` with its parameter filled in, if `given` are its segments after `/v1`.
+fn filled(route: &str, given: &[&str]) -> Option<String> {
+    let (mut path, mut given) = (route.to_owned(), given.iter().copied());
+    for segment in route.trim_start_matches("/v1").split('/').skip(1) {
+        let next = given.next()?;
+        if segment.starts_with("{*") {
+            let rest: Vec<&str> = [next].into_iter().chain(&mut given).collect();
+            path = route.replace(segment, &rest.join("/"));
+        } else if segment.starts_with('{') {
+            path = route.replace(segment, next);
+        } else if !segment.eq_ignore_ascii_case(next) {
+            return None;
+        }
+    }
+    given.next().is_none().then_some(path)
+}
