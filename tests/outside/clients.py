@@ -21,7 +21,7 @@ HERE = pathlib.Path(__file__).resolve().parent / "clients"
 SUITES = pathlib.Path(os.environ.get("DYNAMO_SUITES", HERE.parents[3] / "shared/suites"))
 PYTHON = {
     "openai_sdk.py": ["openai==3.57.0"],
-    "anthropic_sdk.py": ["anthropic==2.14.0"],
+    "anthropic_sdk.py": ["anthropic==2.25.0"],
     "conformance.py": ["jsonschema==4.26.0"],
     "langchain_agent.py": ["langchain-openai==1.7.4", "langchain-anthropic==1.7.10"],
 }

@@ -11,6 +11,8 @@ import tempfile
 import time
 
 MODEL = "builtin"
+# Codex offers its tool search only to models that it knows by name.
+ALIAS = "gpt-5.5"
 
 
 def write(path, value):
@@ -87,7 +89,10 @@ def free_port():
 def start(binary, folder, answers):
     """A node with the scripted mock engine; the process and its address."""
     write(folder / "script.jsonl", "".join(json.dumps(answer) + "\n" for answer in answers))
-    config = f'[engine]\nkind = "mock"\n[engine.mock]\nscript = "{folder}/script.jsonl"\nspeedup = 50.0\n'
+    config = (
+        f'[engine]\nkind = "mock"\naliases = ["{ALIAS}"]\n'
+        f'[engine.mock]\nscript = "{folder}/script.jsonl"\nspeedup = 50.0\n'
+    )
     write(folder / "node.toml", config)
     out, err = open(folder / "out", "w"), open(folder / "err", "w")
     listen = ["--http", "127.0.0.1:0", "--listen", f"127.0.0.1:{free_port()}"]

@@ -5,8 +5,9 @@ usage: harness.py BINARY CACHE [NAME ...]
 
 Each agent is installed from npm into CACHE, in the version named below, and run in a network
 namespace of its own with nothing but loopback, where the machine allows that. An agent passes when
-the tool call of the first scripted answer has written its marker file, and it has ended by itself
-after the second. Ends with a line `N passed, N failed, N skipped`.
+a scripted tool call has written its marker file and it has ended by itself. One with a tool search
+gets that call only after it has loaded and run a deferred tool. Ends with a line
+`N passed, N failed, N skipped`.
 """
 import functools
 import json
@@ -15,7 +16,7 @@ import pathlib
 import subprocess
 import sys
 
-from common import MODEL, NPM, end_all, installed, run_all, write
+from common import ALIAS, MODEL, NPM, end_all, installed, run_all, write
 
 PATIENCE_S = 120
 COMMAND = "echo written > marker.txt"
@@ -24,11 +25,13 @@ COMMAND = "echo written > marker.txt"
 class Agent:
     """An agent: what to install, the tool it writes with, and how it is told of the node."""
 
-    def __init__(self, name, package, program, tool, arguments, run, after=None, first=None):
+    def __init__(self, name, package, program, tool, arguments, run, after=None, first=None, search=()):
         self.name, self.package, self.program = name, package, program
         self.tool, self.arguments, self.run = tool, arguments, run
         # A file of the package to run after the installation; a command to run before the task.
         self.after, self.first = after, first
+        # Calls to make first: the tool, its arguments, and a text that its result adds to the prompt.
+        self.search = search
 
     def steps(self, folder):
         """What installs it into a folder."""
@@ -37,11 +40,11 @@ class Agent:
 
     def word(self):
         """Stands in the prompt and tells the script which answer to play."""
-        return f"MARK-{self.name.upper()}"
+        return f"MARK-{self.name.upper()}-TASK"
 
 
 def claude(ask, home, url):
-    names = ["ANTHROPIC_MODEL", "ANTHROPIC_SMALL_FAST_MODEL", "ANTHROPIC_DEFAULT_HAIKU_MODEL"]
+    names = ["ANTHROPIC_MODEL", "ANTHROPIC_DEFAULT_HAIKU_MODEL"]
     env = {name: MODEL for name in names}
     env |= {
         "ANTHROPIC_BASE_URL": url,
@@ -53,10 +56,10 @@ def claude(ask, home, url):
     return ["-p", ask, "--dangerously-skip-permissions"], env
 
 
-def codex(ask, home, url):
+def codex(ask, home, url, model=MODEL):
     write(
         home / ".codex/config.toml",
-        f'model = "{MODEL}"\nmodel_provider = "node"\n[model_providers.node]\nname = "node"\n'
+        f'model = "{model}"\nmodel_provider = "node"\n[model_providers.node]\nname = "node"\n'
         f'base_url = "{url}/v1"\nwire_api = "responses"\n',
     )
     skip = ["--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox"]
@@ -102,18 +105,35 @@ def cline_auth(url):
     return ["auth", "openai", "--baseurl", f"{url}/v1", "--apikey", "none", "--modelid", MODEL]
 
 
+CODEX = "@openai/codex@0.177.3"
 SHELL = {"command": COMMAND, "description": "writes the marker"}
 AGENTS = [
     Agent(
         "claude-code",
-        "@anthropic-ai/claude-code@2.1.197",
+        "@anthropic-ai/claude-code@2.1.358",
         "claude",
         "Bash",
         SHELL,
         claude,
         after="@anthropic-ai/claude-code/install.cjs",
+        search=[
+            ("ToolSearch", {"query": "select:CronList"}, "CronList is now available"),
+            ("CronList", {}, "No scheduled jobs"),
+        ],
     ),
-    Agent("codex", "@openai/codex@0.171.0", "codex", "exec_command", {"cmd": COMMAND}, codex),
+    Agent("codex", CODEX, "codex", "exec_command", {"cmd": COMMAND}, codex),
+    Agent(
+        "codex-search",
+        CODEX,
+        "codex",
+        "exec_command",
+        {"cmd": COMMAND},
+        functools.partial(codex, model=ALIAS),
+        search=[
+            ("tool_search", {"query": "get_goal"}, "get_goal is now available"),
+            ("get_goal", {}, '"goal":null'),
+        ],
+    ),
     Agent(
         "opencode",
         "opencode-ai@1.18.33",
@@ -145,19 +165,20 @@ AGENTS = [
 
 
 def answers():
-    """The answers: a tool call for each agent's task; once that was made, a word of goodbye."""
+    """Each agent's calls in order, then a goodbye. The first answer that fits a prompt is played."""
     goodbye = ["<think>\nhm\n</think>\n\nAll ", "done."]
-    played = [{"prompt_contains": COMMAND, "chunks": goodbye}]
+    played = [{"chunks": goodbye}]
     for agent in AGENTS:
-        call = json.dumps({"name": agent.tool, "arguments": agent.arguments})
-        played.append(
-            {
-                "prompt_contains": agent.word(),
-                # Cut within the marker, as real tokens cut it.
-                "chunks": ["<think>\nI write.\n</think>\n\nWriting. <tool_", f"call>{call}</tool_call>"],
-            }
-        )
-    return [*played, {"chunks": goodbye}]
+        cue = agent.word()
+        for step, (tool, arguments, result) in enumerate([*agent.search, (agent.tool, agent.arguments, None)]):
+            call = json.dumps({"name": tool, "arguments": arguments})
+            said = f"Step {step} of {agent.name}."
+            # Cut within the marker, as real tokens cut it.
+            chunks = [f"<think>\nI write.\n</think>\n\n{said} <tool_", f"call>{call}</tool_call>"]
+            # A step without the expected result ends the task instead of being repeated.
+            played[:0] = [{"prompt_contains": said, "chunks": goodbye}, {"prompt_contains": cue, "chunks": chunks}]
+            cue = result
+    return [{"prompt_contains": COMMAND, "chunks": goodbye}, *played]
 
 
 def attempt(agent, folder, scratch, url):

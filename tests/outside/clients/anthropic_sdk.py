@@ -1,7 +1,19 @@
 """The Anthropic SDK: models, counting, Messages whole and streamed."""
+import pathlib
+import re
 import sys
 
 from anthropic import Anthropic, BadRequestError
+from anthropic.types import message_create_params as stable
+from anthropic.types.beta import message_create_params as beta
+
+# The frontend's tests try every field in this file, so it must have all that the SDK can send.
+samples = (pathlib.Path(__file__).parents[3] / "node/frontend/tests/fields.txt").read_text()
+sampled = set(re.findall(r"^[ctr]*m (\w+)", samples, re.MULTILINE))
+headers = {"betas", "user_profile_id", "workspace_id"}
+for module in [stable, beta]:
+    missing = set(module.MessageCreateParamsStreaming.__annotations__) - sampled - headers
+    assert not missing, f"add these fields to fields.txt: {missing}"
 
 client = Anthropic(base_url=sys.argv[1], api_key="none")
 model = client.models.list().data[0].id

@@ -91,12 +91,14 @@ CHAT_TOOLS = {"tools": [{"type": "function", "function": function}]}
 TOOLS = {"tools": [{"type": "function", "strict": False} | function]}
 SEALED = {"include": ["reasoning.encrypted_content"], "store": False}
 CHATS = [
+    {"messages": [{"role": "user", "content": "RESULT-RAIN"}], "logprobs": True, "top_logprobs": 2},
     {"messages": [{"role": "user", "content": "ASK-WEATHER"}]} | CHAT_TOOLS,
     {"messages": [{"role": "user", "content": "RESULT-RAIN"}], "max_tokens": 2},
     {"messages": [{"role": "user", "content": "RESULT-RAIN"}], "n": 1, "stop": ["umb"]},
     {"messages": [{"role": "user", "content": "hello"}], "response_format": {"type": "json_object"}},
 ]
 RESPONSES = [
+    {"input": "RESULT-RAIN", "top_logprobs": 2, "frequency_penalty": 0.5},
     {"input": "ASK-WEATHER"} | TOOLS,
     {"input": "ASK-WEATHER", "metadata": {"a": "b"}, "instructions": "Be brief."} | TOOLS | SEALED,
     {"input": "RESULT-RAIN", "max_output_tokens": 2, "temperature": 0.5, "top_p": 0.9},
@@ -125,7 +127,7 @@ def main():
         usage = {"stream_options": {"include_usage": True}}
         for _, chunk in streamed(url, "/v1/chat/completions", body | usage):
             check(openai, "CreateChatCompletionStreamResponse", chunk, "chat chunk")
-    completion = {"model": "builtin", "prompt": "Once upon a time", "max_tokens": 5}
+    completion = {"model": "builtin", "prompt": "Once upon a time", "max_tokens": 5, "logprobs": 2}
     whole = json.load(post(url, "/v1/completions", completion))
     check(openai, "CreateCompletionResponse", whole, "completion")
     for _, chunk in streamed(url, "/v1/completions", completion):
