@@ -1,10 +1,11 @@
-//! Extent files of a real disk: preallocated, O_DIRECT where the file system takes it.
+//! Extent files of a real disk: preallocated and O_DIRECT where the file system supports that.
 
 use super::bounce::Bounce;
 use super::disk::{Disk, DiskError, FileId};
 use super::layout::SECTOR;
 use super::lock;
-use rustix::fs::{FallocateFlags, OFlags, fallocate};
+use rustix::fs::{FallocateFlags, OFlags, fallocate, fstatvfs};
+use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -60,7 +61,7 @@ impl ExtentFiles {
         let removed = fs::remove_file(&path);
         match tried {
             Ok(()) => Ok(removed.map(|()| true)?),
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
+            Err(error) if is_unsupported(&error) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
@@ -89,8 +90,33 @@ impl ExtentFiles {
     }
 
     fn sync_folder(&self) -> Result<(), DiskError> {
-        Ok(File::open(&self.folder)?.sync_all()?)
+        match File::open(&self.folder)?.sync_all() {
+            Err(error) if !is_unsupported(&error) => Err(error.into()),
+            _ => Ok(()),
+        }
     }
+}
+
+/// Whether the file system lacks the operation.
+fn is_unsupported(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL))
+}
+
+/// Grows a file from `before` to `bytes`.
+fn grow(file: &File, before: u64, bytes: u64) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::empty(), 0, bytes).map_err(io::Error::from) {
+        Err(error) if is_unsupported(&error) => grow_sparse(file, before, bytes),
+        done => done,
+    }
+}
+
+/// Reserves nothing, but refuses what does not fit now. Some file systems report no size.
+fn grow_sparse(file: &File, before: u64, bytes: u64) -> io::Result<()> {
+    let disk = fstatvfs(file).ok().filter(|disk| disk.f_blocks > 0);
+    if disk.is_some_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < bytes - before) {
+        return Err(Errno::NOSPC.into());
+    }
+    file.set_len(bytes)
 }
 
 fn aligned(address: *const u8, length: usize) -> bool {
@@ -104,13 +130,13 @@ impl Disk for ExtentFiles {
         if before >= bytes {
             return Ok(());
         }
-        if let Err(error) = fallocate(&*handle, FallocateFlags::empty(), 0, bytes) {
+        if let Err(error) = grow(&handle, before, bytes) {
             // A partial reservation is given back.
             handle.set_len(before)?;
             if before == 0 {
                 self.remove(file)?;
             }
-            return Err(io::Error::from(error).into());
+            return Err(error.into());
         }
         handle.sync_all()?;
         self.sync_folder()

@@ -54,3 +54,11 @@ fn other_files_in_the_folder_are_left_alone() {
     let disk = ExtentFiles::open(dir.path()).unwrap();
     assert_eq!(disk.files().unwrap(), []);
 }
+
+#[test]
+fn a_sparse_file_grows_only_within_the_free_space() {
+    let file = tempfile::tempfile().unwrap();
+    grow_sparse(&file, 0, SECTOR).unwrap();
+    assert_eq!(DiskError::from(grow_sparse(&file, SECTOR, 1 << 60).unwrap_err()), DiskError::Full);
+    assert_eq!(file.metadata().unwrap().len(), SECTOR);
+}

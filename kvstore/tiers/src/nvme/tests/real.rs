@@ -314,3 +314,17 @@ fn a_read_only_file_system_is_quarantined_and_comes_back() {
     assert_eq!(node.found(), []);
     assert!(node.write(0, &block) && verified(&node.read(0, block.key)));
 }
+
+#[test]
+fn a_file_system_without_fallocate_serves() {
+    if in_namespace("a_file_system_without_fallocate_serves", "mount -t ramfs none \"$DIR\"") {
+        return;
+    }
+    let mut node = Node::start(&mounted(), 3);
+    assert_eq!(node.found(), []);
+    let block = node.maker.block(1, None);
+    assert!(node.write(0, &block) && verified(&node.read(0, block.key)));
+    assert_eq!(node.tier.status().state, NvmeState::Serving);
+    drop(node);
+    assert_eq!(Node::start(&mounted(), 3).found().len(), 1);
+}
