@@ -2,7 +2,7 @@
 
 use crate::node::Node;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::gauge::Gauge;
@@ -47,6 +47,8 @@ impl Tally {
     }
 }
 
+const PREFIX: &str = "dynamo_node";
+
 type Labelled = Family<[(&'static str, String); 1], Gauge>;
 
 fn counter(registry: &mut Registry, name: &str, help: &str, value: u64) {
@@ -70,6 +72,23 @@ fn labelled<'a>(
         family.get_or_create(&[(label, key.to_owned())]).set(value);
     }
     registry.register(name, help, family);
+}
+
+/// Running totals by label. Release 7366b15 exported them as gauges named `released`, which stay.
+/// OpenMetrics forbids a counter `x_total` beside a gauge `x`, so the counter has another name.
+fn totals<'a>(
+    registry: &mut Registry,
+    [name, released]: [&str; 2],
+    help: &str,
+    label: &'static str,
+    values: impl IntoIterator<Item = (&'a str, u64)> + Clone,
+) {
+    let family = Family::<[(&'static str, String); 1], Counter>::default();
+    for (key, value) in values.clone() {
+        family.get_or_create(&[(label, key.to_owned())]).inc_by(value);
+    }
+    registry.register(name, help, family);
+    labelled(registry, released, &format!("Deprecated: use {PREFIX}_{name}_total"), label, values);
 }
 
 fn requests(registry: &mut Registry, tally: &Tally) {
@@ -101,7 +120,8 @@ fn requests(registry: &mut Registry, tally: &Tally) {
     );
     let names = ["gpu", "dram", "nvme", "peer", "computed"];
     let values = names.into_iter().zip(tally.prompt.iter().map(load));
-    labelled(registry, "prompt_tokens", "Prompt tokens by source since start", "source", values);
+    let help = "Prompt tokens by source since start";
+    totals(registry, ["input_tokens", "prompt_tokens"], help, "source", values);
 }
 
 fn members(registry: &mut Registry, node: &Node) {
@@ -156,7 +176,7 @@ fn records(registry: &mut Registry, held: &state::Stats, c: &state::Counters) {
     );
     let writes = [("safe", c.safe), ("degraded", c.degraded), ("failed", c.not_kept)];
     let help = "Record writes received by this node since start, by outcome";
-    labelled(registry, "record_writes", help, "result", writes);
+    totals(registry, ["replicated_record_writes", "record_writes"], help, "result", writes);
     let events = [
         ("reads", c.gets),
         ("unconfirmed", c.unconfirmed),
@@ -175,7 +195,7 @@ fn records(registry: &mut Registry, held: &state::Stats, c: &state::Counters) {
         ("improper", c.improper + c.strangers),
     ];
     let help = "Replicated record events on this node since start";
-    labelled(registry, "record_events", help, "event", events);
+    totals(registry, ["replicated_record_events", "record_events"], help, "event", events);
 }
 
 fn disk(registry: &mut Registry, stats: &kvstore::Counters) {
@@ -190,7 +210,7 @@ fn disk(registry: &mut Registry, stats: &kvstore::Counters) {
         ("skipped", c.nvme_skipped),
     ];
     let help = "NVMe block writes since start, by outcome";
-    labelled(registry, "nvme_writes", help, "result", writes);
+    totals(registry, ["nvme_block_writes", "nvme_writes"], help, "result", writes);
     let reads = [
         ("verified", c.nvme_verified),
         ("corrupt", c.nvme_corrupt),
@@ -198,7 +218,7 @@ fn disk(registry: &mut Registry, stats: &kvstore::Counters) {
         ("late", c.nvme_late),
     ];
     let help = "NVMe block reads since start, by outcome";
-    labelled(registry, "nvme_reads", help, "result", reads);
+    totals(registry, ["nvme_block_reads", "nvme_reads"], help, "result", reads);
     counter(registry, "nvme_found", "Blocks recovered from NVMe after a restart", c.nvme_found);
     let staged = "Blocks loaded from NVMe for peers";
     counter(registry, "nvme_staged", staged, c.read_staged);
@@ -260,7 +280,7 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
 
 /// All metrics as text.
 pub(crate) async fn render(node: &Arc<Node>) -> String {
-    let mut registry = Registry::with_prefix("dynamo_node");
+    let mut registry = Registry::with_prefix(PREFIX);
     requests(&mut registry, &node.tally);
     members(&mut registry, node);
     paths(&mut registry, &node.transfer.paths());
@@ -294,5 +314,33 @@ pub(crate) async fn render(node: &Arc<Node>) -> String {
     match encode(&mut text, &registry) {
         Ok(()) => text,
         Err(error) => format!("# the metrics could not be written: {error}\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn running_totals_are_counters_and_released_names_stay() {
+        let (mut registry, tally) = (Registry::default(), Tally::default());
+        tally.add_prompt(&PromptSources { peer: 7, ..PromptSources::default() });
+        requests(&mut registry, &tally);
+        disk(&mut registry, &kvstore::Counters::default());
+        records(&mut registry, &state::Stats::default(), &state::Counters::default());
+        let mut text = String::new();
+        encode(&mut text, &registry).unwrap();
+        for name in ["input_tokens_total", "prompt_tokens"] {
+            assert!(text.contains(&format!("\n{name}{{source=\"peer\"}} 7\n")), "{text}");
+        }
+        let mut names = BTreeSet::new();
+        for family in text.split("# HELP ").skip(1) {
+            assert!(names.insert(family.split(' ').next().unwrap()), "{family}");
+            assert!(!family.contains("since start") || family.contains(" counter\n"), "{family}");
+        }
+        for released in ["nvme_reads", "nvme_writes", "record_writes", "record_events"] {
+            assert!(text.contains(&format!("\n{released}{{")), "{released}");
+        }
     }
 }
