@@ -22,6 +22,8 @@ pub(crate) enum Dtype {
     Q4K,
     Q5K,
     Q6K,
+    IQ4NL,
+    IQ4XS,
 }
 
 impl Dtype {
@@ -29,8 +31,8 @@ impl Dtype {
     pub(crate) fn block_weights(self) -> usize {
         match self {
             Self::F32 | Self::F16 | Self::BF16 => 1,
-            Self::Q4_0 | Self::Q4_1 | Self::Q5_0 | Self::Q5_1 | Self::Q8_0 => 32,
-            Self::Q2K | Self::Q3K | Self::Q4K | Self::Q5K | Self::Q6K => 256,
+            Self::Q4_0 | Self::Q4_1 | Self::Q5_0 | Self::Q5_1 | Self::Q8_0 | Self::IQ4NL => 32,
+            Self::Q2K | Self::Q3K | Self::Q4K | Self::Q5K | Self::Q6K | Self::IQ4XS => 256,
         }
     }
 
@@ -39,7 +41,7 @@ impl Dtype {
         match self {
             Self::F32 => 4,
             Self::F16 | Self::BF16 => 2,
-            Self::Q4_0 => 18,
+            Self::Q4_0 | Self::IQ4NL => 18,
             Self::Q4_1 => 20,
             Self::Q5_0 => 22,
             Self::Q5_1 => 24,
@@ -49,6 +51,7 @@ impl Dtype {
             Self::Q4K => 144,
             Self::Q5K => 176,
             Self::Q6K => 210,
+            Self::IQ4XS => 136,
         }
     }
 
@@ -84,6 +87,13 @@ impl Dtype {
             Self::Q6K => self.expand(bytes, |b, g| {
                 let scale = half(&b[208..]) * f32::from(b[192 + g].cast_signed());
                 centred(join(bits(b, 4, 4, g), bits(&b[128..], 2, 2, g), 4), 32, scale)
+            }),
+            Self::IQ4NL => self.expand(bytes, |b, g| non_linear(bits(&b[2..], 4, 1, g), half(b))),
+            Self::IQ4XS => self.expand(bytes, |b, g| {
+                let low = (b[4 + g / 4] >> (g / 2 % 2 * 4)) & 15;
+                let high = (b[2 + g / 8] >> (g / 2 % 4 * 2)) & 3;
+                let scale = half(b) * (f32::from(low | (high << 4)) - 32.0);
+                non_linear(bits(&b[8..], 4, 1, g), scale)
             }),
         }
     }
@@ -138,6 +148,13 @@ fn shifted(group: Group, scale: f32, offset: f32) -> [f32; 16] {
     group.map(|q| scale * f32::from(q) + offset)
 }
 
+/// IQ4_NL and IQ4_XS: four bits select one of 16 levels.
+fn non_linear(group: Group, scale: f32) -> [f32; 16] {
+    const LEVELS: [i8; 16] =
+        [-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113];
+    group.map(|q| scale * f32::from(LEVELS[usize::from(q)]))
+}
+
 /// Q4_K and Q5_K: two factors, then eight scales and eight minimums of six bits in twelve bytes.
 fn six_bit_scaled(group: Group, block: &[u8], g: usize) -> [f32; 16] {
     let [scale, min, rest] = [4, 8, 12].map(|at| block[at + g / 2 % 4]);
@@ -152,11 +169,12 @@ fn six_bit_scaled(group: Group, block: &[u8], g: usize) -> [f32; 16] {
 mod tests {
     use super::Dtype::*;
 
+    /// M8.
     #[test]
     fn random_blocks_give_the_floats_of_the_gguf_package() {
         let reference = include_str!("../../../tests/fixtures/reference/quants.json");
         let reference: serde_json::Value = serde_json::from_str(reference).unwrap();
-        for dtype in [Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q2K, Q3K, Q4K, Q5K, Q6K] {
+        for dtype in [Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q2K, Q3K, Q4K, Q5K, Q6K, IQ4NL, IQ4XS] {
             let case = reference[format!("{dtype:?}")].clone();
             let (bytes, bits): (Vec<u8>, Vec<u32>) = serde_json::from_value(case).unwrap();
             let ours: Vec<u32> = dtype.to_f32(&bytes).into_iter().map(f32::to_bits).collect();

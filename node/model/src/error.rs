@@ -47,6 +47,16 @@ pub enum ModelError {
         /// What is wrong, and where.
         detail: String,
     },
+    /// The parts of a split GGUF model cannot be put together.
+    #[error("{} is one of {count} parts of a model, but {problem}; put all parts in one folder under their original names (NAME-00001-of-{count:05}.gguf and so on)", path.display())]
+    Split {
+        /// The part asked for.
+        path: PathBuf,
+        /// How many parts there are.
+        count: u64,
+        /// What is wrong.
+        problem: String,
+    },
     /// A field of a configuration file cannot be used.
     #[error("{}: the field `{field}` {problem}; correct it or download the file again", path.display())]
     Field {

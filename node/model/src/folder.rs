@@ -2,6 +2,7 @@
 
 use crate::ModelError;
 use crate::fields::Fields;
+use crate::template::Sources;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +21,7 @@ pub(crate) struct Folder {
     pub(crate) weights: Vec<PathBuf>,
     pub(crate) tokenizer_path: PathBuf,
     pub(crate) tokenizer: Vec<u8>,
-    pub(crate) template: Option<(PathBuf, String)>,
+    pub(crate) templates: Sources,
     /// Variables of the template: `bos_token`, `eos_token`, …
     pub(crate) specials: Vec<(String, String)>,
     /// Ends of sequence that `generation_config.json` adds.
@@ -41,28 +42,29 @@ impl Folder {
             None => Vec::new(),
         };
         let mut specials = Vec::new();
-        let mut template = None;
+        let mut templates = Sources::default();
         for name in ["tokenizer_config.json", "special_tokens_map.json", "chat_template.json"] {
             let path = folder.join(name);
             let Some(map) = object(&path)? else { continue };
             add_specials(&mut specials, &map);
-            if template.is_none() {
-                template = template_in(&path, &map)?.map(|text| (path, text));
+            if templates.default.is_none() && map.contains_key("chat_template") {
+                templates = templates_in(&path, &map)?;
             }
         }
-        let own = folder.join("chat_template.jinja"); // the newer form goes first
-        if let Some(bytes) = read(&own, MAX_CONFIG)? {
-            let text = String::from_utf8(bytes);
-            let text = text.map_err(|_| ModelError::damaged(&own, "it is not UTF-8"))?;
-            template = Some((own, text));
+        // Template files take precedence over templates in JSON files.
+        let path = folder.join("chat_template.jinja");
+        if let Some(default) = text(&path)? {
+            templates = Sources { path, default: Some(default), tool_use: None };
         }
+        let tool_use = text(&folder.join("additional_chat_templates/tool_use.jinja"))?;
+        templates.tool_use = tool_use.or(templates.tool_use);
         Ok(Self {
             config_path,
             config,
             weights,
             tokenizer_path,
             tokenizer,
-            template,
+            templates,
             specials,
             generation_eos,
         })
@@ -73,7 +75,7 @@ pub(crate) fn not_a_model(path: &Path, looked_for: impl Into<String>) -> ModelEr
     ModelError::NotAModel { path: path.to_owned(), looked_for: looked_for.into() }
 }
 
-/// A whole file, unless it is absent.
+/// A whole text file, unless it is absent.
 fn read(path: &Path, most: u64) -> Result<Option<Vec<u8>>, ModelError> {
     let file = match fs::File::open(path) {
         Ok(file) => file,
@@ -85,7 +87,26 @@ fn read(path: &Path, most: u64) -> Result<Option<Vec<u8>>, ModelError> {
     if bytes.len() as u64 > most {
         return Err(ModelError::damaged(path, format!("it is larger than {most} bytes")));
     }
-    Ok(Some(bytes))
+    Ok(Some(without_bom(bytes)))
+}
+
+/// The content of a text file without its byte order mark; UTF-16 becomes UTF-8.
+pub fn without_bom(mut bytes: Vec<u8>) -> Vec<u8> {
+    let utf16 = |text: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = text.as_chunks().0.iter().copied().map(unit).collect();
+        String::from_utf16_lossy(&units).into_bytes()
+    };
+    match bytes.as_slice() {
+        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, ..] => bytes.split_off(3),
+        _ => bytes,
+    }
+}
+
+fn text(path: &Path) -> Result<Option<String>, ModelError> {
+    let text = read(path, MAX_CONFIG)?.map(String::from_utf8).transpose();
+    text.map_err(|_| ModelError::damaged(path, "it is not UTF-8"))
 }
 
 fn object(path: &Path) -> Result<Option<Map<String, Value>>, ModelError> {
@@ -161,16 +182,20 @@ fn add_specials(specials: &mut Vec<(String, String)>, map: &Map<String, Value>) 
     }
 }
 
-/// `chat_template` is one text, or a list of named ones of which `default` is taken.
-fn template_in(path: &Path, map: &Map<String, Value>) -> Result<Option<String>, ModelError> {
-    match map.get("chat_template") {
-        None | Some(Value::Null) => Ok(None),
-        Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(Value::Array(list)) => {
-            let named = |entry: &&Value| entry.get("name").is_some_and(|name| name == "default");
-            let chosen = list.iter().find(named).and_then(|entry| entry.get("template")?.as_str());
-            Ok(chosen.map(str::to_owned))
-        }
-        Some(_) => Err(ModelError::field(path, "chat_template", "is not a string")),
-    }
+/// `chat_template` is one text, or a list or an object of named ones.
+fn templates_in(path: &Path, map: &Map<String, Value>) -> Result<Sources, ModelError> {
+    let named = |name: &str| {
+        let text = match map.get("chat_template") {
+            None | Some(Value::Null) => None,
+            Some(text @ Value::String(_)) => (name == "default").then_some(text),
+            Some(Value::Object(all)) => all.get(name),
+            Some(Value::Array(list)) => {
+                let fits = |entry: &&Value| entry.get("name").is_some_and(|have| have == name);
+                list.iter().find(fits).and_then(|entry| entry.get("template"))
+            }
+            Some(_) => return Err(ModelError::field(path, "chat_template", "is not a string")),
+        };
+        Ok(text.and_then(Value::as_str).map(str::to_owned))
+    };
+    Ok(Sources { path: path.to_owned(), default: named("default")?, tool_use: named("tool_use")? })
 }

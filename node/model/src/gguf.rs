@@ -5,6 +5,7 @@
 //! taken, and every tensor is checked to lie inside the file.
 
 mod cursor;
+pub(crate) mod split;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -74,6 +75,8 @@ pub(crate) struct TensorInfo {
     pub(crate) dtype: Dtype,
     /// Slowest dimension first, as everywhere but in the file itself.
     pub(crate) shape: Vec<usize>,
+    /// Which file of a split model holds it, from 0.
+    pub(crate) file: usize,
     /// First byte, from the start of the file.
     pub(crate) start: usize,
     /// Number of bytes.
@@ -291,11 +294,13 @@ fn dtype(code: u32, name: &str) -> Result<Dtype, GgufError> {
         12 => Dtype::Q4K,
         13 => Dtype::Q5K,
         14 => Dtype::Q6K,
+        20 => Dtype::IQ4NL,
+        23 => Dtype::IQ4XS,
         30 => Dtype::BF16,
         other => {
             let field = format!("the type of the tensor {name}");
             const SUPPORTED: &str =
-                "F32, F16, BF16, Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q2_K to Q6_K (no IQ types)";
+                "F32, F16, BF16, Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q2_K to Q6_K, IQ4_NL, IQ4_XS";
             return Err(unsupported(&field, format!("number {other}"), SUPPORTED));
         }
     })
@@ -332,5 +337,5 @@ fn place(
         )));
     }
     let start = usize::try_from(start).map_err(|_| too_large())?;
-    Ok(TensorInfo { dtype, shape, start, len })
+    Ok(TensorInfo { dtype, shape, file: 0, start, len })
 }

@@ -23,6 +23,8 @@ mod weights;
 
 pub use config::{Arch, ModelConfig, RopeScaling};
 pub use error::ModelError;
+pub use folder::without_bom;
+pub use gguf::split::SplitName;
 pub use grammar::{Grammar, GrammarError, Grammars, Guide, Mask, SCHEMA_DEPTH_MAX};
 pub use model::{Model, OpenOptions};
 pub use processor::Processor;
@@ -32,3 +34,15 @@ pub use template::{
 };
 pub use tokenizer::{DecodeStream, Tokenizer};
 pub use weights::Weights;
+
+/// A folder of other projects' files, which are kept beside the checkout.
+#[cfg(test)]
+fn shared_fixtures(name: &str) -> Option<std::path::PathBuf> {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let folder = root.join("../../../shared/fixtures").join(name);
+    if !folder.is_dir() {
+        println!("SKIPPED: ../shared/fixtures/{name} is absent");
+        return None;
+    }
+    Some(folder)
+}

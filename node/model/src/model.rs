@@ -9,12 +9,14 @@ use crate::config::{self, FromTensors, ModelConfig};
 use crate::dtype::Dtype;
 use crate::fields::Fields;
 use crate::folder::{Folder, not_a_model};
+use crate::gguf::split::{self, SplitName};
 use crate::gguf::{Header, TensorInfo, Value};
 use crate::grammar::Grammars;
 use crate::processor::Processor;
-use crate::template::{ChatTemplate, Date};
+use crate::template::{ChatTemplate, Date, Sources};
 use crate::tokenizer::{self, Tokenizer};
-use crate::weights::{self, Opened, Weights};
+use crate::weights::{Opened, Weights};
+use kernels::MappedFile;
 use protocol::card::{BlobDigest, ModelCard};
 use protocol::hash::{HASH_VERSION, RoutingNamespace, Token};
 use std::fs;
@@ -48,6 +50,7 @@ pub struct Model {
     tokenizer_file: Option<Arc<[u8]>>,
     weights: Weights,
     routing: RoutingNamespace,
+    warnings: Vec<String>,
 }
 
 /// What both file formats come to.
@@ -57,26 +60,15 @@ struct Parts {
     tokenizer_file: Option<Vec<u8>>,
     tokenizer_digest: [u8; 32],
     weights: Weights,
-    template: Option<(PathBuf, String)>,
+    templates: Sources,
     specials: Vec<(String, String)>,
     extra_eos: Vec<u32>,
+    warnings: Vec<String>,
 }
-
-/// Control tokens that end a turn in the families served here. Files often name only one of a
-/// model's ends; where these exist as control tokens they end an answer too.
-const KNOWN_ENDS: [&str; 7] = [
-    "<|im_end|>",
-    "<|endoftext|>",
-    "<|eot_id|>",
-    "<|eom_id|>",
-    "<|end_of_text|>",
-    "<|end|>",
-    "</s>",
-];
 
 impl Model {
     /// Opens a folder with `config.json`, safetensors and `tokenizer.json`, a GGUF file, or a
-    /// folder with exactly one GGUF file. Reads all bytes once (for the digest).
+    /// folder with exactly one GGUF model. Reads all bytes once (for the digest).
     ///
     /// # Errors
     /// Everything that is wrong with the files; each error says what to do.
@@ -101,6 +93,11 @@ impl Model {
     /// The served name by default: the file's stem or the folder's name.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Flaws of the files that the operator should know of.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Sizes and constants of the decoder.
@@ -164,6 +161,9 @@ impl Model {
 }
 
 fn name(path: &Path, file: bool) -> String {
+    if let Some(split) = path.file_name().and_then(|name| SplitName::parse(name.to_str()?)) {
+        return split.model.to_owned();
+    }
     let full = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let name = if file { full.file_stem() } else { full.file_name() };
     name.map_or_else(|| "model".to_owned(), |name| name.to_string_lossy().into_owned())
@@ -181,6 +181,12 @@ fn lone_gguf(folder: &Path) -> Result<Option<PathBuf>, ModelError> {
             found.push(path);
         }
     }
+    // The parts of a split model count once.
+    found.sort();
+    found.dedup_by_key(|path| {
+        let first = path.to_str().and_then(|path| SplitName::parse(path)?.parts().next());
+        first.map_or_else(|| path.clone(), PathBuf::from)
+    });
     match found.as_slice() {
         [one] => Ok(Some(one.clone())),
         [] => Err(not_a_model(folder, "config.json or one .gguf file, found neither")),
@@ -195,25 +201,27 @@ fn lone_gguf(folder: &Path) -> Result<Option<PathBuf>, ModelError> {
 impl Parts {
     fn folder(path: &Path) -> Result<Self, ModelError> {
         let folder = Folder::read(path)?;
-        let config = config::from_json(&Fields::new(&folder.config_path, &folder.config))?;
+        let mut config = config::from_json(&Fields::new(&folder.config_path, &folder.config))?;
         let tokenizer = Tokenizer::from_json(&folder.tokenizer_path, &folder.tokenizer)?;
         let mut digest = blake3::Hasher::new_derive_key("dynamo-node 2026-11 tokenizer.json");
         digest.update(&folder.tokenizer);
+        let weights = Opened::safetensors(&folder.weights)?.check(&config, path)?;
+        config.tie_word_embeddings = weights.is_tied();
         Ok(Self {
-            weights: Opened::safetensors(&folder.weights)?.check(&config, path)?,
+            weights,
             config,
             tokenizer,
             tokenizer_digest: *digest.finalize().as_bytes(),
             tokenizer_file: Some(folder.tokenizer),
-            template: folder.template,
+            templates: folder.templates,
             specials: folder.specials,
             extra_eos: folder.generation_eos,
+            warnings: Vec::new(),
         })
     }
 
     fn gguf(path: &Path) -> Result<Self, ModelError> {
-        let file = weights::map(path)?;
-        let header = Header::read(file.bytes()).map_err(|e| weights::gguf_error(path, e))?;
+        let (files, header) = split::open(path)?;
         let scalars = header.scalars();
         let rope = header.tensors.get("rope_freqs.weight");
         let config = config::from_gguf(
@@ -221,20 +229,26 @@ impl Parts {
             FromTensors {
                 vocab: header.tensors.get("token_embd.weight").and_then(rows),
                 has_head: header.tensors.contains_key("output.weight"),
-                rope_factors: rope.map(|info| floats(info, file.bytes())),
+                rope_factors: rope.map(|info| floats(info, &files)),
             },
         )?;
-        let tokenizer = tokenizer::from_gguf(path, &header)?;
-        let template = header.metadata.get("tokenizer.chat_template").and_then(Value::text);
+        let mut warnings = Vec::new();
+        let tokenizer = tokenizer::from_gguf(path, &header, &mut warnings)?;
+        let text = |key: &str| header.metadata.get(key).and_then(Value::text).map(str::to_owned);
         Ok(Self {
-            template: template.map(|text| (path.to_owned(), text.to_owned())),
+            templates: Sources {
+                path: path.to_owned(),
+                default: text("tokenizer.chat_template"),
+                tool_use: text("tokenizer.chat_template.tool_use"),
+            },
             specials: specials(&header),
-            weights: Opened::gguf(file, &header).interleaved(&config).check(&config, path)?,
+            weights: Opened::gguf(files, &header).interleaved(&config).check(&config, path)?,
             tokenizer_digest: tokenizer::digest_gguf(&header),
             tokenizer_file: None,
             config,
             tokenizer,
             extra_eos: Vec::new(),
+            warnings,
         })
     }
 
@@ -249,18 +263,13 @@ impl Parts {
             let detail = format!("it has {ids} tokens, but the model's embedding has {rows} rows");
             return Err(ModelError::tokenizer(path, detail));
         }
-        let source = self.template.as_ref().map(|(_, text)| text.as_str());
-        let today = options.day_for(source);
-        let template = ChatTemplate::compile(source, self.specials.clone(), today);
-        let template = template.map_err(|detail| {
-            let path = self.template.as_ref().map_or(path, |(path, _)| path);
-            ModelError::Template { path: path.to_owned(), detail }
-        })?;
+        let template = self.templates.compile(&self.specials, options, &mut self.warnings)?;
         let stop_tokens = self.ends(path)?;
         self.config.eos = stop_tokens.iter().map(|token| token.0).collect();
         let mut digest = blake3::Hasher::new_derive_key("dynamo-node 2026-11 tokenizer, template");
         digest.update(&self.tokenizer_digest);
-        digest.update(template.source().unwrap_or_default().as_bytes());
+        // Only the default template counts, as in release 7366b15: its KV blocks stay valid.
+        digest.update(self.templates.default.as_deref().unwrap_or_default().as_bytes());
         let routing = RoutingNamespace {
             weights: self.weights.digest(&self.config),
             tokenizer: *digest.finalize().as_bytes(),
@@ -274,6 +283,7 @@ impl Parts {
             tokenizer_file: self.tokenizer_file.map(Arc::from),
             weights: self.weights,
             routing,
+            warnings: self.warnings,
         })
     }
 
@@ -282,10 +292,7 @@ impl Parts {
             self.config.eos.iter().chain(&self.extra_eos).copied().map(Token).collect();
         let eos_text = self.specials.iter().find(|(name, _)| name == "eos_token");
         ends.extend(eos_text.and_then(|(_, text)| self.tokenizer.token(text)));
-        let known = KNOWN_ENDS.iter().filter_map(|text| self.tokenizer.token(text));
-        ends.extend(known.filter(|token| self.tokenizer.is_special(*token)));
-        ends.sort();
-        ends.dedup();
+        let ends = self.tokenizer.ends(ends);
         match ends.last() {
             Some(last) if last.0 as usize >= self.config.vocab => {
                 let problem =
@@ -307,10 +314,11 @@ fn rows(info: &TensorInfo) -> Option<usize> {
 }
 
 /// The values of a tensor of f32; empty for any other type, which the caller refuses by its count.
-fn floats(info: &TensorInfo, file: &[u8]) -> Vec<f32> {
+fn floats(info: &TensorInfo, files: &[MappedFile]) -> Vec<f32> {
     if info.dtype != Dtype::F32 {
         return Vec::new();
     }
+    let file = files.get(info.file).map(MappedFile::bytes).unwrap_or_default();
     let bytes = file.get(info.start..).and_then(|tail| tail.get(..info.len)).unwrap_or_default();
     let float = |chunk: &[u8]| chunk.try_into().map(f32::from_le_bytes).unwrap_or(f32::NAN);
     bytes.chunks_exact(4).map(float).collect()

@@ -6,23 +6,30 @@
 //! when the model is opened.
 //!
 //! The prefix property holds wherever the template itself keeps it: the rendering of a history
-//! without generation prompt is the beginning of the rendering of every longer history.
+//! without generation prompt is the beginning of the rendering of every longer history, unless
+//! [`turns`] has to join its last message with the next.
 
+mod filters;
 mod fold;
 mod history;
 mod json;
 mod message;
+mod methods;
 mod object;
 mod probe;
 mod python;
 mod shape;
+mod sources;
 #[cfg(test)]
 mod tests;
+mod tools;
+mod turns;
 
 pub use fold::{TOOL_CALL, TOOL_RESPONSE};
 pub use message::{AsMessage, Message};
 pub use python::Date;
 pub use shape::Shape;
+pub(crate) use sources::Sources;
 
 use minijinja::{Environment, Value};
 use probe::Skills;
@@ -75,7 +82,9 @@ pub struct ChatTemplate {
     source: Option<String>,
     environment: Environment<'static>,
     specials: Vec<(String, String)>,
+    /// In requests without tools.
     skills: Skills,
+    skills_with_tools: Skills,
 }
 
 /// Instructions that one rendering may cost; a long agent history takes well under a million.
@@ -94,13 +103,14 @@ impl ChatTemplate {
         let mut environment = python::environment(today);
         environment.set_fuel(Some(FUEL));
         if let Some(source) = source {
-            let source = python::without_generation_marks(source);
+            let source = python::without_generation_marks(&python::normalised(source));
             environment.add_template_owned(NAME, source).map_err(|e| describe(&e))?;
         }
         let source = source.map(str::to_owned);
         let skills = Skills::default();
-        let mut template = Self { source, environment, specials, skills };
-        template.skills = probe::skills(&template);
+        let mut template =
+            Self { source, environment, specials, skills, skills_with_tools: skills };
+        [template.skills, template.skills_with_tools] = probe::skills(&template);
         Ok(template)
     }
 
@@ -130,9 +140,46 @@ impl ChatTemplate {
         if request.messages.is_empty() {
             return Err(TemplateError::Empty);
         }
+        self.render_tolerantly(request).or_else(|error| {
+            // The APIs know more levels of effort than some templates accept.
+            let known = request.variables.iter().filter(|(name, _)| name != "reasoning_effort");
+            let variables = &known.cloned().collect::<Vec<_>>();
+            if variables.len() == request.variables.len() {
+                return Err(error);
+            }
+            self.render_tolerantly(&RenderRequest { variables, ..*request })
+        })
+    }
+
+    /// Tries the tools as they are, then completed, then in our own tool prompt.
+    fn render_tolerantly<M: AsMessage>(
+        &self,
+        request: &RenderRequest<'_, M>,
+    ) -> Result<String, TemplateError> {
+        let none: &[M] = &[];
+        let folded = || self.render_with(request, none, &Skills { tools: false, ..self.skills });
+        if request.tools.is_empty() || !self.skills.tools {
+            return folded();
+        }
+        self.render_with(request, request.tools, &self.skills_with_tools).or_else(|_| {
+            let tools = request.tools.iter().map(|tool| tools::completed(tool.borrow()));
+            match self.render_with(request, &tools.collect::<Vec<_>>(), &self.skills_with_tools) {
+                Err(TemplateError::Failed(_)) => folded(),
+                result => result,
+            }
+        })
+    }
+
+    /// `tools` are those that the template is given.
+    fn render_with<M: AsMessage>(
+        &self,
+        request: &RenderRequest<'_, M>,
+        tools: &[impl AsMessage],
+        skills: &Skills,
+    ) -> Result<String, TemplateError> {
         // The whole history is rendered on every turn. Reusing earlier output is safe only for a
         // template that just appends, and Qwen3's reads all messages first.
-        let messages = fold::messages(request, &self.skills)?;
+        let messages = fold::messages(request, skills)?;
         let mut length = 0;
         let mut value = |(index, message): fold::Folded<'_>| {
             let (value, shape) = match (message, request.messages.get(index)) {
@@ -144,7 +191,6 @@ impl ChatTemplate {
             value
         };
         let messages: Vec<Value> = messages.into_iter().map(&mut value).collect();
-        let tools: &[M] = if self.skills.tools { request.tools } else { &[] };
         self.render_values(
             messages.into(),
             tools,

@@ -2,9 +2,11 @@
 
 mod builtin;
 mod bytes;
+mod ends;
 mod fewest;
 mod gguf;
 mod pieces;
+mod splitter;
 mod stream;
 #[cfg(test)]
 mod tests;

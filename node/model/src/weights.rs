@@ -51,6 +51,11 @@ impl Weights {
         self.entry(name).is_some()
     }
 
+    /// Whether the output layer is the embedding.
+    pub(crate) fn is_tied(&self) -> bool {
+        self.tied
+    }
+
     /// The names of all tensors, sorted.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.entries.keys().map(String::as_str)

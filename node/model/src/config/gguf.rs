@@ -93,7 +93,14 @@ fn scaling(
         return Ok(RopeScaling::Factors(factors));
     }
     let name = format!("{}.rope.scaling.type", arch.name());
-    match fields.text(&name)?.unwrap_or("none") {
+    let Some(kind) = fields.text(&name)? else {
+        // llama.cpp takes a factor without a type as linear; early files call it `scale_linear`.
+        let factor = |key: &str| fields.number(&format!("{}.rope.{key}", arch.name()));
+        let factor = factor("scaling.factor")?.or(factor("scale_linear")?);
+        let factor = factor.filter(|factor| *factor > 0.0 && *factor != 1.0);
+        return Ok(factor.map_or(RopeScaling::None, |factor| RopeScaling::Linear { factor }));
+    };
+    match kind {
         "none" => Ok(RopeScaling::None),
         "linear" => {
             let name = format!("{}.rope.scaling.factor", arch.name());

@@ -63,6 +63,21 @@ impl Writer {
         self.tensor(name, shape, 0, bytes)
     }
 
+    /// The files of a split model; only the first has the metadata.
+    pub(crate) fn split(&self, count: usize) -> Vec<Self> {
+        let part = |(nth, tensors): (usize, &[_])| {
+            let entries = if nth == 0 { self.entries.clone() } else { Vec::new() };
+            let part = Self { entries, tensors: tensors.to_vec() };
+            part.u32("split.no", nth as u32).u32("split.count", count as u32)
+        };
+        self.tensors.chunks(self.tensors.len().div_ceil(count)).enumerate().map(part).collect()
+    }
+
+    pub(crate) fn without(mut self, key: &str) -> Self {
+        self.entries.retain(|(have, _)| have != key);
+        self
+    }
+
     pub(crate) fn bytes(&self) -> Vec<u8> {
         let mut out = b"GGUF".to_vec();
         out.extend(3u32.to_le_bytes());
@@ -140,7 +155,7 @@ fn names_the_tensor_that_is_cut_off() {
 
 #[test]
 fn refuses_what_it_cannot_decode() {
-    let iq = Writer::default().tensor("w", &[1, 32], 20, vec![0; 32]).bytes();
+    let iq = Writer::default().tensor("w", &[1, 32], 16, vec![0; 32]).bytes();
     let Err(GgufError::Unsupported { field, .. }) = Header::read(&iq) else { panic!() };
     assert!(field.contains('w'));
     let mut old = sample().bytes();

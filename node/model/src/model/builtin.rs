@@ -1,10 +1,11 @@
 //! The model without files.
 
 use super::{Model, OpenOptions, Parts};
+use crate::template::Sources;
 use crate::tokenizer::Tokenizer;
 use crate::weights::Weights;
 use crate::{Arch, ModelConfig, ModelError, RopeScaling};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Its name.
 const NAME: &str = "builtin";
@@ -59,7 +60,8 @@ impl Model {
             tokenizer_file: None,
             tokenizer_digest: *digest.finalize().as_bytes(),
             weights: Weights::none(),
-            template: Some((PathBuf::from(NAME), TEMPLATE.to_owned())),
+            templates: Sources { default: Some(TEMPLATE.to_owned()), ..Sources::default() },
+            warnings: Vec::new(),
             specials: Vec::new(),
             extra_eos: Vec::new(),
         };

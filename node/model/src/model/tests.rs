@@ -1,4 +1,5 @@
 mod builtin;
+mod downloads;
 mod gguf;
 mod smollm2;
 

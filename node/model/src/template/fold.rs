@@ -1,11 +1,11 @@
 //! Messages in the shape and words that a template understands.
 //!
 //! Each message is rewritten by itself (the first also receives the tools), whatever follows it:
-//! this keeps the prefix property. [`history`] has given it its shape before.
+//! this keeps the prefix property. [`history`] has given it its shape before; [`turns`] follows.
 
 use super::probe::Skills;
 use super::shape::Shape;
-use super::{AsMessage, RenderRequest, TemplateError, history, json};
+use super::{AsMessage, RenderRequest, TemplateError, history, json, turns};
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
 
@@ -42,7 +42,7 @@ pub(super) fn messages<'a, M: AsMessage>(
     if !skills.tools && !request.tools.is_empty() {
         add_tools(&mut messages, request.tools, skills);
     }
-    Ok(messages)
+    Ok(turns::arranged(messages, skills.demands))
 }
 
 pub(super) fn rewrite(message: &Value, index: usize, skills: &Skills) -> Result<Value, String> {
@@ -64,7 +64,7 @@ pub(super) fn rewrite(message: &Value, index: usize, skills: &Skills) -> Result<
     }
 }
 
-fn turn(role: &str, text: &str) -> Value {
+pub(super) fn turn(role: &str, text: &str) -> Value {
     json!({"role": role, "content": text})
 }
 
@@ -127,8 +127,8 @@ fn assistant(
     let calls = calls.iter().map(|call| Call::read(call, skills)).collect::<Result<Vec<_>, _>>()?;
     if skills.calls {
         if let Some(fields) = out.as_object_mut() {
-            if content.is_none() && skills.null_content {
-                fields.insert("content".into(), Value::Null);
+            if content.is_none() || skills.calls_alone {
+                fields.insert("content".into(), (!skills.null_content).then_some("").into());
             }
             fields.insert("tool_calls".into(), calls.iter().map(Call::native).collect());
             if skills.thinking_alone {
@@ -140,7 +140,7 @@ fn assistant(
     let texts: Vec<String> = calls.iter().map(Call::text).collect();
     let said = content.filter(|text| !text.is_empty());
     let text: Vec<String> = said.into_iter().chain(texts).collect();
-    copy_content(&mut out, text.join("\n"));
+    set(&mut out, "content", text.join("\n"));
     Ok(out)
 }
 
@@ -155,9 +155,9 @@ fn joined_thinking(message: &mut Map<String, Value>) {
     }
 }
 
-fn copy_content(message: &mut Value, text: String) {
-    if let Some(fields) = message.as_object_mut() {
-        fields.insert("content".into(), text.into());
+pub(super) fn set(object: &mut Value, name: &str, value: impl Into<Value>) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.insert(name.into(), value.into());
     }
 }
 
@@ -189,6 +189,9 @@ impl Call {
             object @ Value::Object(_) if skills.calls && !skills.object_arguments => {
                 Value::String(json::dumps_json(&object))
             }
+            other if !other.is_object() && skills.object_arguments && !skills.broken_arguments => {
+                json!({"arguments": other})
+            }
             other => other,
         };
         Ok(Self { id: call.get("id").filter(|id| id.is_string()).cloned(), name, arguments })
@@ -218,7 +221,7 @@ fn add_tools<M: AsMessage>(messages: &mut Vec<Folded<'_>>, tools: &[M], skills: 
         Some((_, first)) => {
             let before = first.get("content").and_then(Value::as_str).unwrap_or_default();
             let text = if before.is_empty() { text } else { format!("{before}\n\n{text}") };
-            copy_content(first.to_mut(), text);
+            set(first.to_mut(), "content", text);
         }
         None => messages.insert(0, (0, Cow::Owned(self::system(&text, 0, skills)))),
     }

@@ -2,8 +2,32 @@
 
 use super::object::Fields;
 use minijinja::Value;
-use minijinja::value::ValueKind;
-use std::fmt::Write;
+use minijinja::value::{Object, ObjectRepr, ValueKind};
+use std::fmt::{self, Write};
+use std::sync::Arc;
+
+/// A number that Python prints with an exponent, as in `1e-07`. minijinja prints its own numbers
+/// differently and has no hook for that, so these are objects.
+#[derive(Debug)]
+pub(super) struct Scientific(pub(super) f64);
+
+impl Object for Scientific {
+    fn repr(self: &Arc<Self>) -> ObjectRepr {
+        ObjectRepr::Plain
+    }
+
+    fn render(self: &Arc<Self>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&python_float(self.0))
+    }
+}
+
+pub(super) fn is_scientific(value: &Value) -> bool {
+    value.downcast_object_ref::<Scientific>().is_some()
+}
+
+fn has_exponent(float: f64) -> bool {
+    float != 0.0 && !(1e-4..1e16).contains(&float.abs())
+}
 
 /// A JSON value for a template; the order of keys is kept.
 pub(super) fn to_value(json: &serde_json::Value) -> Value {
@@ -14,6 +38,7 @@ pub(super) fn to_value(json: &serde_json::Value) -> Value {
         Json::Number(number) => match (number.as_i64(), number.as_u64(), number.as_f64()) {
             (Some(n), ..) => Value::from(n),
             (_, Some(n), _) => Value::from(n),
+            (.., Some(n)) if has_exponent(n) => Value::from_object(Scientific(n)),
             (.., Some(n)) => Value::from(n),
             _ => Value::from(()),
         },
@@ -86,13 +111,17 @@ fn write(out: &mut String, value: &Value, style: &Style, depth: usize) -> Result
         ValueKind::Map => {
             let pairs = value.as_object().and_then(|object| object.try_iter_pairs());
             let pairs = pairs.into_iter().flatten();
-            let mut pairs: Vec<_> =
-                pairs.map(|(key, value)| (Some(key.to_string()), value)).collect();
+            let name = |key: Value| match key.as_str() {
+                Some(name) => name.to_owned(),
+                None => dumps(&key, style).unwrap_or_default(),
+            };
+            let mut pairs: Vec<_> = pairs.map(|(key, value)| (Some(name(key)), value)).collect();
             if style.sort_keys {
                 pairs.sort_by(|a, b| a.0.cmp(&b.0));
             }
             return members(out, pairs.into_iter(), ['{', '}'], style, depth);
         }
+        _ if is_scientific(value) => out.push_str(&value.to_string()),
         other => return Err(format!("a value of type {other} is not JSON serializable")),
     }
     Ok(())
@@ -149,8 +178,7 @@ fn python_float(float: f64) -> String {
     if float.is_infinite() {
         return if float > 0.0 { "Infinity".into() } else { "-Infinity".into() };
     }
-    let size = float.abs();
-    if size == 0.0 || (1e-4..1e16).contains(&size) {
+    if !has_exponent(float) {
         return format!("{float:?}");
     }
     let text = format!("{float:e}");
@@ -168,7 +196,7 @@ fn string(out: &mut String, text: &str, ascii: bool) {
     out.push('"');
     let mut rest = text;
     // Most of a text is written as it is.
-    let odd = |byte: u8| byte < b' ' || matches!(byte, b'"' | b'\\') || ascii && !byte.is_ascii();
+    let odd = |byte: u8| byte < b' ' || matches!(byte, b'"' | b'\\') || ascii && byte > b'~';
     while let Some(at) = rest.bytes().position(odd) {
         let Some((plain, behind)) = rest.split_at_checked(at) else { break };
         out.push_str(plain);
@@ -182,7 +210,7 @@ fn string(out: &mut String, text: &str, ascii: bool) {
             '\u{8}' => out.push_str("\\b"),
             '\u{c}' => out.push_str("\\f"),
             control if control < ' ' => escape(out, u16::try_from(u32::from(control)).unwrap_or(0)),
-            wide if ascii && !wide.is_ascii() => {
+            wide if ascii && wide > '~' => {
                 wide.encode_utf16(&mut [0; 2]).iter().for_each(|unit| escape(out, *unit));
             }
             plain => out.push(plain),

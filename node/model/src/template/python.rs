@@ -1,7 +1,7 @@
 //! minijinja made to behave as the Jinja of Python's transformers.
 
-use super::json::{self, Style};
-use minijinja::value::{Kwargs, Value};
+use super::{filters, methods};
+use minijinja::value::Value;
 use minijinja::{
     AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, escape_formatter,
     syntax::SyntaxConfig,
@@ -50,13 +50,13 @@ pub(super) fn environment(today: Option<Date>) -> Environment<'static> {
     let syntax = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build();
     environment.set_syntax(syntax.unwrap_or_default());
     environment.set_undefined_behavior(UndefinedBehavior::Lenient);
-    environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
+    environment.set_unknown_method_callback(methods::call);
     // Texts, which are nearly all that is written, without the way through a formatter.
     environment.set_formatter(|out, state, value| match (state.auto_escape(), value.as_str()) {
         (AutoEscape::None, Some(text)) => out.write_str(text).map_err(Error::from),
         _ => escape_formatter(out, state, value),
     });
-    environment.add_filter("tojson", tojson);
+    filters::add(&mut environment);
     environment.add_function("raise_exception", |message: String| -> Result<Value, Error> {
         Err(Error::new(ErrorKind::InvalidOperation, format!("{RAISED}{message}")))
     });
@@ -71,32 +71,9 @@ pub(super) fn raised(error: &Error) -> Option<String> {
     error.detail()?.strip_prefix(RAISED).map(str::to_owned)
 }
 
-/// `json.dumps` with the arguments that transformers' filter takes.
-fn tojson(value: &Value, indent: Option<Value>, args: Kwargs) -> Result<Value, Error> {
-    let invalid = |e: String| Error::new(ErrorKind::InvalidOperation, e);
-    if indent.is_none() && args.args().next().is_none() {
-        return json::dumps_plainly(value).map_err(invalid);
-    }
-    let mut style = Style::default();
-    let indent = match indent {
-        Some(indent) => Some(indent),
-        None => args.get::<Option<Value>>("indent")?,
-    };
-    if let Some(indent) = indent.filter(|indent| !indent.is_none()) {
-        style.item_separator = ",".into(); // as json.dumps does with an indent
-        style.indent = Some(match indent.as_str() {
-            Some(text) => text.to_owned(),
-            None => " ".repeat(usize::try_from(indent)?.min(80)),
-        });
-    }
-    if let Some([item, key]) = args.get::<Option<Vec<String>>>("separators")?.as_deref() {
-        (style.item_separator, style.key_separator) = (item.clone(), key.clone());
-    }
-    style.ascii = args.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false);
-    style.sort_keys = args.get::<Option<bool>>("sort_keys")?.unwrap_or(false);
-    args.assert_all_used()?;
-    let text = json::dumps(value, &style);
-    text.map(Value::from).map_err(invalid)
+/// Without a byte order mark, and with `\n` for every line end, as Jinja reads it.
+pub(super) fn normalised(source: &str) -> String {
+    source.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
 }
 
 /// transformers marks what an assistant said with `{% generation %}` for training; it renders as

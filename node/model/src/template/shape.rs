@@ -46,7 +46,7 @@ impl Shape {
             Form::Tool => skills.calls,
             Form::Assistant { reasoning, calls } => {
                 !(reasoning && skills.thinking)
-                    && (!calls || skills.calls && skills.object_arguments)
+                    && (!calls || skills.calls && skills.object_arguments && !skills.calls_alone)
             }
             Form::Other => false,
         }

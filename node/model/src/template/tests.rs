@@ -1,4 +1,6 @@
+mod demands;
 mod fold;
+mod published;
 mod reference;
 
 use super::{ChatTemplate, Date, RenderRequest, TemplateError, python};

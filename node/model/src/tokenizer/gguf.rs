@@ -1,39 +1,32 @@
 //! A tokenizer from a GGUF file's metadata.
-//!
-//! GGUF names a pre-tokenizer instead of describing it; the descriptions here are those of the
-//! models' own `tokenizer.json` files.
 
-use super::Tokenizer;
+use super::splitter::Splitter;
+use super::{Tokenizer, ends};
 use crate::ModelError;
 use crate::gguf::{Header, Value};
 use std::path::Path;
 use tokenizers::models::bpe::{BPE, Vocab};
 use tokenizers::normalizers::unicode::NFC;
 use tokenizers::pre_tokenizers::byte_level::ByteLevel;
-use tokenizers::pre_tokenizers::digits::Digits;
-use tokenizers::pre_tokenizers::sequence::Sequence;
-use tokenizers::pre_tokenizers::split::{Split, SplitPattern};
 use tokenizers::processors::template::TemplateProcessing;
-use tokenizers::{
-    AddedToken, NormalizerWrapper, PostProcessorWrapper, PreTokenizerWrapper,
-    SplitDelimiterBehavior,
-};
-
-const QWEN2: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
-const LLAMA3: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
-const SUPPORTED: &str = "gpt-2, smollm, qwen2, llama-bpe";
+use tokenizers::{AddedToken, NormalizerWrapper, PostProcessorWrapper};
 
 /// llama.cpp's token types that are matched in the text before anything else.
 const CONTROL: u64 = 3;
 const USER_DEFINED: u64 = 4;
 
 /// Builds the tokenizer that the metadata describes; `path` is for messages.
-pub(crate) fn from_gguf(path: &Path, header: &Header) -> Result<Tokenizer, ModelError> {
+pub(crate) fn from_gguf(
+    path: &Path,
+    header: &Header,
+    warnings: &mut Vec<String>,
+) -> Result<Tokenizer, ModelError> {
     let meta = Meta { path, header };
     let kind = meta.text("model")?.unwrap_or("");
     if kind != "gpt2" {
         let field = "tokenizer.ggml.model";
-        return Err(ModelError::unsupported(path, field, kind, "gpt2 (byte-level BPE)"));
+        let supported = "gpt2 (byte-level BPE); use this model's safetensors instead";
+        return Err(ModelError::unsupported(path, field, kind, supported));
     }
     let tokens = meta.texts("tokens")?;
     let mut vocab = Vocab::default();
@@ -48,20 +41,30 @@ pub(crate) fn from_gguf(path: &Path, header: &Header) -> Result<Tokenizer, Model
         halves.ok_or_else(|| ModelError::damaged(path, format!("the merge {merge:?} has no space")))
     };
     let merges = meta.texts("merges")?.iter().map(merge).collect::<Result<Vec<_>, _>>()?;
-    let pre = meta.text("pre")?.unwrap_or("gpt-2");
+    let pre = meta.text("pre")?.filter(|pre| !pre.is_empty()).unwrap_or_else(|| {
+        let warning = "tokenizer.ggml.pre is missing, so text is split by a generic rule and \
+                       answers may be worse; download a newer conversion of the model";
+        warnings.push(warning.to_owned());
+        "default"
+    });
+    let splitter = Splitter::named(pre).ok_or_else(|| {
+        let known = Splitter::families().join(", ");
+        let supported = format!("{known} and their aliases; use this model's safetensors instead");
+        ModelError::unsupported(path, "tokenizer.ggml.pre", pre, supported)
+    })?;
     let bpe = BPE::builder()
         .vocab_and_merges(vocab, merges)
-        .ignore_merges(matches!(pre, "llama-bpe" | "llama3"))
+        .ignore_merges(splitter.ignore_merges)
         .build()
         .map_err(|e| ModelError::tokenizer(path, e))?;
     let mut library = tokenizers::Tokenizer::new(bpe);
     let lib = |e: tokenizers::Error| ModelError::tokenizer(path, e);
-    if pre == "qwen2" {
+    if splitter.nfc {
         library.with_normalizer(Some(NormalizerWrapper::from(NFC))).map_err(lib)?;
     }
-    library.with_pre_tokenizer(Some(pre_tokenizer(path, pre)?));
+    library.with_pre_tokenizer(Some(splitter.build().map_err(lib)?));
     library.with_decoder(Some(ByteLevel::new(false, false, false)));
-    if let Some(processor) = meta.begin_and_end(&tokens)? {
+    if let Some(processor) = meta.begin_and_end(&tokens, splitter.add_bos)? {
         library.with_post_processor(Some(processor));
     }
     library.add_tokens(meta.added(&tokens)?).map_err(lib)?;
@@ -100,24 +103,6 @@ fn feed(hasher: &mut blake3::Hasher, value: &Value) {
     }
 }
 
-fn pre_tokenizer(path: &Path, pre: &str) -> Result<PreTokenizerWrapper, ModelError> {
-    let gpt2 = ByteLevel::new(false, true, true);
-    let split = |expression: &str| {
-        let pattern = SplitPattern::Regex(expression.to_owned());
-        let split = Split::new(pattern, SplitDelimiterBehavior::Isolated, false);
-        let split = split.map_err(|e| ModelError::tokenizer(path, e))?;
-        let bytes = ByteLevel::new(false, false, false);
-        Ok(Sequence::new(vec![split.into(), bytes.into()]).into())
-    };
-    match pre {
-        "gpt-2" | "gpt2" | "default" => Ok(gpt2.into()),
-        "smollm" => Ok(Sequence::new(vec![Digits::new(true).into(), gpt2.into()]).into()),
-        "qwen2" => split(QWEN2),
-        "llama-bpe" | "llama3" | "llama-v3" => split(LLAMA3),
-        other => Err(ModelError::unsupported(path, "tokenizer.ggml.pre", other, SUPPORTED)),
-    }
-}
-
 /// The `tokenizer.ggml.*` fields.
 struct Meta<'a> {
     path: &'a Path,
@@ -138,9 +123,9 @@ impl<'a> Meta<'a> {
         self.get(name).map(text).transpose()
     }
 
-    fn flag(&self, name: &str) -> Result<bool, ModelError> {
+    fn flag(&self, name: &str, default: bool) -> Result<bool, ModelError> {
         match self.get(name) {
-            None => Ok(false),
+            None => Ok(default),
             Some(Value::Bool(flag)) => Ok(*flag),
             Some(_) => Err(self.wrong(name, "true or false")),
         }
@@ -168,17 +153,21 @@ impl<'a> Meta<'a> {
     }
 
     /// What is put around a text when special tokens are asked for.
-    fn begin_and_end(&self, tokens: &[&str]) -> Result<Option<PostProcessorWrapper>, ModelError> {
+    fn begin_and_end(
+        &self,
+        tokens: &[&str],
+        add_bos: bool,
+    ) -> Result<Option<PostProcessorWrapper>, ModelError> {
         let mut pattern = Vec::new();
         let mut used = Vec::new();
-        if self.flag("add_bos_token")?
+        if self.flag("add_bos_token", add_bos)?
             && let Some((text, id)) = self.token("bos_token_id", tokens)?
         {
             pattern.push(text.to_owned());
             used.push((text.to_owned(), id));
         }
         pattern.push("$A".to_owned());
-        if self.flag("add_eos_token")?
+        if self.flag("add_eos_token", false)?
             && let Some((text, id)) = self.token("eos_token_id", tokens)?
         {
             pattern.push(text.to_owned());
@@ -204,6 +193,9 @@ impl<'a> Meta<'a> {
             types.ok_or_else(|| self.wrong("token_type", "a list with one entry per token"))?;
         let typed = tokens.iter().zip(types);
         let added = typed.filter_map(|(token, kind)| match kind.unsigned() {
+            _ if ends::is_never_text(token) => {
+                Some(AddedToken::from(*token, true).normalized(false))
+            }
             Some(kind @ (CONTROL | USER_DEFINED)) if !token.is_empty() => {
                 Some(AddedToken::from(*token, kind == CONTROL).normalized(false))
             }

@@ -1,3 +1,5 @@
+mod splitters;
+
 use super::Tokenizer;
 use crate::ModelError;
 use crate::gguf::{Header, tests::Writer};
@@ -42,7 +44,7 @@ fn alphabet(byte: u32) -> char {
 }
 
 fn from_gguf(writer: &Writer) -> Result<Tokenizer, ModelError> {
-    super::from_gguf(Path::new("x.gguf"), &Header::read(&writer.bytes()).unwrap())
+    super::from_gguf(Path::new("x.gguf"), &Header::read(&writer.bytes()).unwrap(), &mut Vec::new())
 }
 
 fn ids(tokens: &[Token]) -> Vec<u32> {
@@ -87,8 +89,8 @@ fn begin_and_end_only_when_asked_for() {
 
 #[test]
 fn other_vocabularies_are_named() {
-    let message = from_gguf(&gguf("viking")).unwrap_err().to_string();
-    assert!(message.contains("viking") && message.contains("smollm"), "{message}");
+    let message = from_gguf(&gguf("superbpe")).unwrap_err().to_string();
+    assert!(message.contains("superbpe") && message.contains("smollm"), "{message}");
     let spm = Writer::default().text("tokenizer.ggml.model", "llama");
     assert!(matches!(from_gguf(&spm), Err(ModelError::Unsupported { .. })));
     let short = Writer::default()

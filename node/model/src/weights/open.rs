@@ -1,6 +1,6 @@
 //! Files to entries: safetensors and GGUF.
 
-use super::{Entry, Weights, names};
+use super::{EMBEDDING, Entry, HEAD, Weights, names};
 use crate::dtype::Dtype;
 use crate::gguf::{GgufError, Header};
 use crate::{Arch, ModelConfig, ModelError};
@@ -74,8 +74,8 @@ impl Opened {
         Ok(())
     }
 
-    /// The tensors of a mapped GGUF file whose header was read, by Hugging Face names.
-    pub(crate) fn gguf(file: MappedFile, header: &Header) -> Self {
+    /// The tensors of mapped GGUF files whose header was read, by Hugging Face names.
+    pub(crate) fn gguf(files: Vec<MappedFile>, header: &Header) -> Self {
         let mut entries = BTreeMap::new();
         for (name, info) in &header.tensors {
             let Some(name) = names::hugging_face_name(name) else {
@@ -83,10 +83,11 @@ impl Opened {
             };
             let shape = info.shape.clone();
             let (start, len, dtype) = (info.start, info.len, info.dtype);
-            let entry = Entry { file: 0, start, len, dtype, shape, interleaved_heads: None };
+            let entry =
+                Entry { file: info.file, start, len, dtype, shape, interleaved_heads: None };
             entries.insert(name, entry);
         }
-        Self { files: vec![file], entries }
+        Self { files, entries }
     }
 
     /// Marks the query and key projections as interleaved (GGUF files of Llama models).
@@ -119,7 +120,14 @@ impl Opened {
                 return Err(ModelError::TensorShape { path, name, expected, found });
             }
         }
-        Ok(Weights { files: self.files, entries: self.entries, tied: config.tie_word_embeddings })
+        let mut weights = Weights { files: self.files, entries: self.entries, tied: false };
+        // As in transformers, a head that differs from the embedding wins over the configuration.
+        let both = weights.entries.get(HEAD).zip(weights.entries.get(EMBEDDING));
+        let own_head = both.is_some_and(|(head, embedding)| {
+            head.shape == embedding.shape && weights.raw(head) != weights.raw(embedding)
+        });
+        weights.tied = config.tie_word_embeddings && !own_head;
+        Ok(weights)
     }
 }
 

@@ -114,7 +114,7 @@ fn tied_embeddings_answer_for_the_head() {
     let tied = open(&config, &tensors).unwrap();
     assert!(tied.has("lm_head.weight"));
     assert_eq!(tied.tensor("lm_head.weight").unwrap().len(), 6 * 32);
-    // Files sometimes carry a head all the same; it is not used.
+    // A placeholder for the head is not used.
     tensors.insert("lm_head.weight".into(), (Dtype::BF16, vec![1, 1], vec![0; 2]));
     let tied = open(&config, &tensors).unwrap();
     assert_eq!(tied.tensor("lm_head.weight").unwrap().len(), 6 * 32);

@@ -1,8 +1,9 @@
 //! A whole model in one GGUF file, made here.
 
 use super::super::Model;
+use super::downloads::{TOOL_USE, prompts};
 use crate::gguf::tests::Writer;
-use crate::{Arch, ModelError, RenderRequest, RopeScaling};
+use crate::{Arch, ModelError, RenderRequest, RopeScaling, SplitName};
 use protocol::hash::Token;
 use serde_json::json;
 use std::path::Path;
@@ -156,6 +157,82 @@ fn a_folder_with_one_file() {
     std::fs::write(folder.path().join("x.gguf"), llama().bytes()).unwrap();
     let model = Model::open(folder.path()).unwrap();
     assert_eq!(model.name(), folder.path().file_name().unwrap().to_str().unwrap());
+}
+
+/// M5.
+#[test]
+fn the_tool_use_template_is_read() {
+    let model = open(&llama().text("tokenizer.chat_template.tool_use", TOOL_USE)).unwrap();
+    assert_eq!(prompts(&model), ["x<|im_end|>", "\n f x "]);
+}
+
+/// M6.
+#[test]
+fn a_file_without_a_pre_tokenizer_gets_the_default_and_a_warning() {
+    let early = llama().without("tokenizer.ggml.pre");
+    let model = open(&early).unwrap();
+    assert!(model.warnings()[0].contains("tokenizer.ggml.pre"));
+    let named = open(&early.text("tokenizer.ggml.pre", "default")).unwrap();
+    assert!(named.warnings().is_empty());
+    assert_eq!(model.tokenizer().to_json(), named.tokenizer().to_json());
+}
+
+#[test]
+fn an_end_that_is_marked_as_text_is_a_control_token() {
+    let key = "tokenizer.ggml.token_type";
+    let model = open(&llama().without(key).ints(key, &[1; 257])).unwrap();
+    assert_eq!(model.tokenizer().encode("<|im_end|>", false), [Token(256)]);
+    assert!(model.tokenizer().is_special(Token(256)));
+}
+
+/// M8.
+#[test]
+fn short_rows_may_be_iq4_nl() {
+    let block = [&half::f16::ONE.to_le_bytes()[..], &[0x99; 16]].concat();
+    let model = open(&llama().tensor("output.weight", &[257, HIDDEN], 20, block.repeat(257)));
+    assert_eq!(column(&model.unwrap(), "lm_head.weight"), [13.0; 257]);
+}
+
+#[test]
+fn a_split_model_is_the_same_model() {
+    let whole = llama().floats("rope_freqs.weight", &[8], &[2.0; 8]);
+    let folder = tempfile::tempdir().unwrap();
+    let paths = [1, 2, 3].map(|n| folder.path().join(format!("x-0000{n}-of-00003.gguf")));
+    for (path, part) in paths.iter().zip(whole.split(3)) {
+        std::fs::write(path, part.bytes()).unwrap();
+    }
+    for path in [&paths[0], &paths[2], folder.path()] {
+        assert_eq!(Model::open(path).unwrap().routing(), open(&whole).unwrap().routing());
+    }
+    assert_eq!(Model::open(&paths[0]).unwrap().name(), "x");
+    let error = |path: &Path| Model::open(path).unwrap_err().to_string();
+    let renamed = folder.path().join("y.gguf");
+    std::fs::rename(&paths[1], &renamed).unwrap();
+    assert!(error(&renamed).contains("one of 3 parts of a model, but it has been renamed"));
+    assert!(error(&paths[0]).contains("x-00002-of-00003.gguf is missing"));
+    std::fs::copy(&paths[2], &paths[1]).unwrap();
+    assert!(error(&paths[0]).contains("does not hold part 2"));
+}
+
+#[test]
+fn fuzz_split_names() {
+    let check = bolero::check!().with_iterations(500).with_type::<(String, u8, u8)>();
+    check.for_each(|(model, number, count)| {
+        SplitName::parse(model);
+        let file = format!("{model}-{number:05}-of-{count:05}.gguf");
+        let listed = SplitName::parse(&file).map(|name| name.parts().any(|part| part == file));
+        assert_eq!(listed, (*count > 1 && (1..=*count).contains(number)).then_some(true));
+    });
+}
+
+#[test]
+fn a_rope_factor_without_a_type_is_linear() {
+    for key in ["llama.rope.scaling.factor", "llama.rope.scale_linear"] {
+        let scaling =
+            |factor| open(&llama().f32(key, factor)).unwrap().config().rope_scaling.clone();
+        assert_eq!(scaling(4.0), RopeScaling::Linear { factor: 4.0 });
+        assert_eq!(scaling(1.0), RopeScaling::None);
+    }
 }
 
 #[test]

@@ -49,6 +49,7 @@ fn skills_are_found() {
         tools: true,
         calls: true,
         object_arguments: true,
+        broken_arguments: true,
         null_content: true,
         system: true,
         late_system: true,
@@ -272,7 +273,7 @@ fn what_is_lent_to_the_template_is_what_rewriting_would_give() {
         json!("no object"),
     ];
     let mut lent = 0;
-    for bits in 0..64u8 {
+    for bits in 0..128u8 {
         let skills = Skills {
             calls: bits & 1 > 0,
             object_arguments: bits & 2 > 0,
@@ -280,6 +281,7 @@ fn what_is_lent_to_the_template_is_what_rewriting_would_give() {
             system: bits & 8 > 0,
             late_system: bits & 16 > 0,
             thinking: bits & 32 > 0,
+            calls_alone: bits & 64 > 0,
             ..Skills::default()
         };
         for message in &messages {

@@ -10,7 +10,6 @@ struct Case {
     tools: Vec<Value>,
     prompt: bool,
     expected: String,
-    source: Option<String>,
 }
 
 fn cases() -> Vec<Case> {
@@ -25,7 +24,6 @@ fn cases() -> Vec<Case> {
         tools: case["tools"].as_array().unwrap().clone(),
         prompt: case["add_generation_prompt"].as_bool().unwrap(),
         expected: text(case, "expected"),
-        source: case.get("source").map(|source| source.as_str().unwrap().to_owned()),
     };
     cases.iter().map(case).collect()
 }
@@ -37,8 +35,7 @@ fn raw_renderings_are_equal() {
     for case in cases() {
         let template = match case.template.as_str() {
             "tiny-qwen3" => super::tiny(),
-            "smollm2" => template(super::SMOLLM2),
-            _ => template(case.source.as_deref().unwrap()),
+            _ => template(super::SMOLLM2),
         };
         let text = template.render_raw(&case.messages, &case.tools, case.prompt);
         if text.as_ref() != Ok(&case.expected) {
@@ -52,7 +49,7 @@ fn raw_renderings_are_equal() {
 /// With our folding in between nothing changes, where the template can say it all itself.
 #[test]
 fn renderings_are_equal() {
-    for case in cases().iter().filter(|case| case.template != "inline") {
+    for case in cases() {
         let template = match case.template.as_str() {
             "tiny-qwen3" => super::tiny(),
             _ => template(super::SMOLLM2),
