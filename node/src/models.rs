@@ -6,16 +6,21 @@ use crate::clock::Clock;
 use crate::config::{EngineConfig, LogConfig};
 use crate::fault::Fault;
 use frontend::Format;
-use model::{Date, Model, OpenOptions};
+use model::{Date, Model, OpenOptions, SplitName};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const BUG: &str = "this is a bug; please report it";
 
+fn expand(path: &Path) -> PathBuf {
+    let home = std::env::home_dir().zip(path.strip_prefix("~").ok());
+    home.map_or_else(|| path.to_owned(), |(home, rest)| home.join(rest))
+}
+
 /// The cache folder of the environment.
 fn cache_home() -> PathBuf {
-    cache_home_of(std::env::var_os("XDG_CACHE_HOME"), std::env::var_os("HOME"))
+    expand(&cache_home_of(std::env::var_os("XDG_CACHE_HOME"), std::env::var_os("HOME")))
 }
 
 /// An empty variable is none.
@@ -42,13 +47,14 @@ fn is_default(name: &str) -> bool {
 
 /// The file or folder behind a name or path, downloaded if need be, and its name on the hub.
 fn locate(name: &str) -> Result<(PathBuf, Option<hub::Name>), Fault> {
-    if Path::new(name).exists() {
-        return Ok((name.into(), None));
+    let path = expand(Path::new(name));
+    if path.exists() {
+        return Ok((path, None));
     }
     if let Some(name) = hub::Name::parse(name) {
         return Ok((hub::get(&name)?, Some(name)));
     }
-    if name.contains('/') || name.ends_with(".gguf") {
+    if name.contains('/') {
         return Err(unknown(format!("there is no model at {name}")));
     }
     if let Some(path) = find(&cache_dir(), name)? {
@@ -66,18 +72,22 @@ fn unknown(message: String) -> Fault {
     Fault::new(message, format!("{help} ({})", hub::SYNTAX))
 }
 
+/// A file name in lower case, without `.gguf` and the number of a part.
+fn stem(file: &str) -> String {
+    let file = file.to_ascii_lowercase();
+    let split = SplitName::parse(&file).map(|name| name.model);
+    split.or(file.strip_suffix(".gguf")).unwrap_or(&file).to_owned()
+}
+
 /// The model of this name in a folder of models. Only the default model may be absent.
 fn find(folder: &Path, name: &str) -> Result<Option<PathBuf>, Fault> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let mut known: Vec<(String, PathBuf)> = entries
-        .map(|entry| {
-            let file = entry.file_name().to_string_lossy().to_ascii_lowercase();
-            (file.strip_suffix(".gguf").unwrap_or(&file).to_owned(), entry.path())
-        })
+        .filter(|entry| !SplitName::is_later_part(&entry.file_name().to_string_lossy()))
+        .map(|entry| (stem(&entry.file_name().to_string_lossy()), entry.path()))
         .collect();
     known.sort();
-    let wanted = name.to_ascii_lowercase();
-    let wanted = wanted.strip_suffix(".gguf").unwrap_or(&wanted);
+    let wanted = &stem(name);
     let mut fits: Vec<&(String, PathBuf)> =
         known.iter().filter(|(stem, _)| stem == wanted).collect();
     if fits.is_empty() {
@@ -96,7 +106,10 @@ fn find(folder: &Path, name: &str) -> Result<Option<PathBuf>, Fault> {
             let all = list(&known.iter().collect::<Vec<_>>());
             let there =
                 if all.is_empty() { "it is empty".into() } else { format!("it holds {all}") };
-            Err(unknown(format!("the model {name:?} is not in {} ({there})", folder.display())))
+            let cache = folder.display();
+            Err(unknown(format!(
+                "there is no model at {name}, and {name:?} is not in {cache} ({there})"
+            )))
         }
         several => Err(Fault::new(
             format!("{name:?} may be any of {} in {}", list(several), folder.display()),
@@ -144,13 +157,17 @@ pub(crate) fn open(config: &EngineConfig) -> Result<Opened, Fault> {
 
 fn read(path: &Path, on_hub: Option<&hub::Name>) -> Result<Model, Fault> {
     let today = Some(Date::of_unix(Clock::unix().0));
-    Model::open_with(path, &OpenOptions { today }).map_err(|error| {
+    let model = Model::open_with(path, &OpenOptions { today }).map_err(|error| {
         let help = on_hub.map_or("check --model".to_owned(), |name| {
             let folder = hub::folder(name);
             format!("delete {} to download it again, or choose another --model", folder.display())
         });
         Fault::new(format!("{}: {error}", path.display()), help)
-    })
+    })?;
+    for warning in model.warnings() {
+        tracing::warn!("{}: {warning}", path.display());
+    }
+    Ok(model)
 }
 
 /// `dynamo-node pull`: downloads a model, checks it and prints its path.

@@ -16,13 +16,14 @@ mod tests;
 use crate::fault::Fault;
 use cache::Cache;
 use fetch::{Hub, Trouble};
+use model::SplitName;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// How a name is written, for messages.
 pub(super) const SYNTAX: &str = "org/name, org/name@revision or org/name:FILE.gguf";
 /// Small files of a folder that are read when they are there.
-const SMALL: [&str; 7] = [
+const SMALL: [&str; 8] = [
     "config.json",
     "tokenizer.json",
     "generation_config.json",
@@ -30,6 +31,7 @@ const SMALL: [&str; 7] = [
     "special_tokens_map.json",
     "chat_template.jinja",
     "chat_template.json",
+    "additional_chat_templates/tool_use.jinja",
 ];
 /// Those without which there is no model.
 const NEEDED: [&str; 2] = ["config.json", "tokenizer.json"];
@@ -102,11 +104,14 @@ pub(crate) fn get(name: &Name) -> Result<PathBuf, Fault> {
             )
         });
     }
-    let hub = Hub::of_environment()?;
+    let hub = Hub::of_environment(cached(name).is_some())?;
     match runtime.block_on(fetched(&hub, &cache, name)) {
         Ok(path) => Ok(path),
         Err(Trouble::Final(fault)) => Err(fault),
         Err(Trouble::Passing(why)) => in_its_place(cached(name), &why, || hub.unreachable(&why)),
+        Err(Trouble::Busy { why, help, .. }) => {
+            in_its_place(cached(name), &why, || Fault::new(&why, help))
+        }
         Err(Trouble::Damaged(why)) => {
             let help = "a proxy changes files, or the hub's copy is damaged: try again later, or \
                         set HF_ENDPOINT to another hub";
@@ -122,9 +127,12 @@ pub(crate) fn folder(name: &Name) -> PathBuf {
 
 /// Downloads again those files of the model at `path` that no longer have their SHA-256.
 pub(crate) fn repair(name: &Name, path: PathBuf) -> Result<PathBuf, Fault> {
-    let files = match std::fs::read_dir(&path) {
+    let files: Vec<PathBuf> = match std::fs::read_dir(&path) {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
-        Err(_) => vec![path.clone()],
+        Err(_) => {
+            let file = path.file_name().unwrap_or_default().to_string_lossy();
+            parts(&file).iter().map(|part| path.with_file_name(part)).collect()
+        }
     };
     let mut removed = false;
     for file in files {
@@ -152,7 +160,7 @@ pub(crate) fn cached(name: &Name) -> Option<PathBuf> {
     let files = cache.files(&commit);
     let choice = choose(name, &files).ok()?;
     let whole = match &choice {
-        Choice::File(file) => folder.join(file).is_file(),
+        Choice::File(file) => parts(file).iter().all(|part| folder.join(part).is_file()),
         Choice::Folder => weights(&folder, &files)
             .is_ok_and(|weights| weights.iter().all(|file| folder.join(file).is_file())),
     };
@@ -180,7 +188,7 @@ async fn fetched(hub: &Hub, cache: &Cache, name: &Name) -> Result<PathBuf, Troub
         Ok(())
     };
     match &choice {
-        Choice::File(file) => get(std::slice::from_ref(file)).await?,
+        Choice::File(file) => get(&parts(file)).await?,
         Choice::Folder => {
             let small = |file: &&String| SMALL.contains(&file.as_str()) || *file == INDEX;
             let small: Vec<String> = files.iter().filter(small).cloned().collect();
@@ -208,9 +216,15 @@ impl Choice {
     }
 }
 
+/// All files of the GGUF model that `file` belongs to.
+fn parts(file: &str) -> Vec<String> {
+    SplitName::parse(file).map_or_else(|| vec![file.to_owned()], |name| name.parts().collect())
+}
+
 fn choose(name: &Name, files: &[String]) -> Result<Choice, Fault> {
     let repo = &name.repo;
-    let ggufs: Vec<&String> = files.iter().filter(|file| file.ends_with(".gguf")).collect();
+    let is_model = |file: &&String| file.ends_with(".gguf") && !SplitName::is_later_part(file);
+    let ggufs: Vec<&String> = files.iter().filter(is_model).collect();
     let list = || {
         let names: Vec<&str> = ggufs.iter().take(24).map(|file| file.as_str()).collect();
         names.join(", ")
@@ -261,7 +275,7 @@ fn weights(folder: &Path, files: &[String]) -> Result<Vec<String>, Fault> {
     let fault = |why: &dyn std::fmt::Display| {
         Fault::new(format!("{}: {why}", path.display()), "the repository is damaged; try another")
     };
-    let text = std::fs::read(&path).map_err(|error| fault(&error))?;
+    let text = std::fs::read(&path).map(model::without_bom).map_err(|error| fault(&error))?;
     let index: serde_json::Value = serde_json::from_slice(&text).map_err(|error| fault(&error))?;
     let map = index["weight_map"].as_object().ok_or_else(|| fault(&"it has no weight_map"))?;
     let names: BTreeSet<&str> = map.values().filter_map(serde_json::Value::as_str).collect();

@@ -38,4 +38,8 @@ fn a_short_name_must_fit_one_model_only() {
     // A whole name comes before those that only begin so.
     let whole = add("tiny.gguf");
     assert_eq!(find("tiny"), Ok(whole));
+    let parts = [add("Big.Q8_0-00001-of-00002.gguf"), add("Big.Q8_0-00002-of-00002.gguf")];
+    for name in ["big", "Big.Q8_0.gguf", "Big.Q8_0-00002-of-00002.gguf"] {
+        assert_eq!(find(name).as_ref(), Ok(&parts[0]));
+    }
 }

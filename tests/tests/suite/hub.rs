@@ -1,6 +1,7 @@
 //! Models by their names on a hub: fetched once, whole or not at all, and used without it later.
 
 mod fake;
+mod pull;
 
 use crate::command::{Bench, Ended, Process, copy_folder, free_ports};
 use crate::kit::{PATIENCE, binary, eventually, http};
@@ -36,6 +37,8 @@ fn environment(hub: &str, home: &Path) -> Vec<(String, String)> {
         ("HUGGINGFACE_HUB_CACHE", String::new()),
         ("HF_HUB_OFFLINE", String::new()),
         ("HF_TOKEN", SECRET.to_owned()),
+        ("HUGGING_FACE_HUB_TOKEN", String::new()),
+        ("HF_TOKEN_PATH", String::new()),
         ("NO_PROXY", "127.0.0.1".to_owned()),
     ];
     all.dedup_by_key(|(name, _)| *name);
@@ -278,10 +281,15 @@ const Q4_1: &str = "SmolLM2-135M-Instruct.Q4_1";
 
 /// Runs a command as a user whose home is the bench's folder.
 fn at_home(bench: &Bench, hub: &Hub, command: &str) -> Process {
+    at_home_with(bench, hub, command, &[])
+}
+
+fn at_home_with(bench: &Bench, hub: &Hub, command: &str, more: &[(&str, &str)]) -> Process {
     let home = bench.path("").display().to_string();
     let env = environment(&hub.endpoint, Path::new(""));
     let mut env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (&**name, &**value)).collect();
     env.extend([("HOME", &*home), ("XDG_CACHE_HOME", ""), ("XDG_DATA_HOME", "")]);
+    env.extend(more);
     bench.spawn_with(&command.split_whitespace().collect::<Vec<_>>(), &env)
 }
 

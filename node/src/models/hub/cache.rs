@@ -3,8 +3,9 @@
 use super::fetch::{Hub, Remote, Trouble, hash_rest, hex};
 use super::plain;
 use crate::fault::Fault;
-use crate::models::cache_home;
+use crate::models::{cache_home, expand};
 use sha2::Sha256;
+use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -27,17 +28,26 @@ impl fmt::Display for Cache {
     }
 }
 
+/// The path in an environment variable. The hub's own tools expand `~`, `$NAME` and `${NAME}`.
+pub(super) fn path_in(variable: &str) -> Option<PathBuf> {
+    let path = std::env::var_os(variable).filter(|path| !path.is_empty())?;
+    let substitute = |part: &OsStr| {
+        let name = part.to_str().and_then(|part| part.strip_prefix('$'));
+        let value = name.and_then(|name| std::env::var_os(name.trim_matches(['{', '}'])));
+        value.unwrap_or_else(|| part.to_owned())
+    };
+    Some(expand(Path::new(&path)).iter().map(substitute).collect())
+}
+
 /// `HF_HOME`, or where it is by default.
 pub(super) fn home() -> PathBuf {
-    let cache = || cache_home().join("huggingface");
-    std::env::var_os("HF_HOME").filter(|p| !p.is_empty()).map_or_else(cache, PathBuf::from)
+    path_in("HF_HOME").unwrap_or_else(|| cache_home().join("huggingface"))
 }
 
 impl Cache {
     pub(super) fn of_environment(repo: &str) -> Self {
-        let named = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter();
-        let named = named.filter_map(std::env::var_os).find(|path| !path.is_empty());
-        let root = named.map_or_else(|| home().join("hub"), PathBuf::from);
+        let named = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(path_in);
+        let root = named.unwrap_or_else(|| home().join("hub"));
         Self { root, folder: format!("models--{}", repo.replace('/', "--")) }
     }
 

@@ -26,8 +26,9 @@ const SILENCE: Duration = Duration::from_secs(60);
 /// How often a request is made again that failed in passing; each time it waits twice as long.
 const TRIES: u32 = 4;
 const FIRST_WAIT: Duration = Duration::from_millis(500);
-/// Longest wait that the hub may ask for.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Longest wait that the hub may ask for. Its rate limits count in windows of five minutes.
+const WAIT_MAX: Duration = Duration::from_secs(310);
+const LATER: &str = "start again later to resume, or set HF_ENDPOINT to a mirror";
 /// Largest list of files, in bytes.
 const LIST_MAX: usize = 64 << 20;
 
@@ -45,6 +46,12 @@ fn is_true(value: &str) -> bool {
 pub(super) enum Trouble {
     /// It may next time, and the cache may do until then.
     Passing(String),
+    /// The hub asks us to come back later, perhaps saying when.
+    Busy {
+        why: String,
+        help: &'static str,
+        wait: Option<Duration>,
+    },
     /// What came is not what the hub says it is; the cache may do.
     Damaged(String),
     Final(Fault),
@@ -68,19 +75,27 @@ pub(super) struct Hub {
     http: Client,
     /// Follows only what stays at the hub: what is said of a file is said there.
     asks: Client,
+    /// The cache has the model, so a busy hub is not worth waiting for.
+    cached: bool,
 }
 
 /// The token of the environment, or the one that the hub's tools keep.
 fn token() -> Option<HeaderValue> {
-    let said = std::env::var("HF_TOKEN").ok().map(Zeroizing::new);
-    let implicit = || {
-        let off = std::env::var("HF_HUB_DISABLE_IMPLICIT_TOKEN").is_ok_and(|v| is_true(&v));
-        let path = std::env::var_os("HF_TOKEN_PATH").map(std::path::PathBuf::from);
-        let path = path.unwrap_or_else(|| cache::home().join("token"));
-        (!off).then(|| std::fs::read_to_string(path).ok().map(Zeroizing::new)).flatten()
+    let clean = |text: &str| {
+        let token = text.trim_start_matches('\u{feff}').trim();
+        (!token.is_empty()).then(|| Zeroizing::new(format!("Bearer {token}")))
     };
-    let token = said.filter(|token| !token.trim().is_empty()).or_else(implicit)?;
-    let bearer = Zeroizing::new(format!("Bearer {}", token.trim()));
+    let variable = |name: &str| clean(&Zeroizing::new(std::env::var(name).ok()?));
+    let file = || {
+        if std::env::var("HF_HUB_DISABLE_IMPLICIT_TOKEN").is_ok_and(|value| is_true(&value)) {
+            return None;
+        }
+        let path = cache::path_in("HF_TOKEN_PATH").unwrap_or_else(|| cache::home().join("token"));
+        let bytes = Zeroizing::new(model::without_bom(std::fs::read(path).ok()?));
+        clean(std::str::from_utf8(&bytes).ok()?)
+    };
+    let bearer =
+        ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(variable).or_else(file)?;
     let mut header = HeaderValue::from_str(&bearer).ok()?;
     header.set_sensitive(true);
     Some(header)
@@ -104,7 +119,7 @@ fn tls() -> Result<ClientConfig, rustls::Error> {
 }
 
 impl Hub {
-    pub(super) fn of_environment() -> Result<Self, Fault> {
+    pub(super) fn of_environment(cached: bool) -> Result<Self, Fault> {
         let endpoint = std::env::var("HF_ENDPOINT").ok().filter(|text| !text.trim().is_empty());
         let endpoint = endpoint.as_deref().unwrap_or(HUB).trim().trim_end_matches('/').to_owned();
         let help = "HF_ENDPOINT is the address of a hub, as https://huggingface.co";
@@ -138,7 +153,7 @@ impl Hub {
         });
         let http = builder().build().map_err(|error| fault(&error))?;
         let asks = builder().redirect(home).build().map_err(|error| fault(&error))?;
-        Ok(Self { endpoint, token: token(), http, asks })
+        Ok(Self { endpoint, token: token(), http, asks, cached })
     }
 
     /// What is said when the hub did not answer and the cache does not help.
@@ -211,18 +226,28 @@ impl Hub {
 
     /// Fetches a file; what is there of it already is not fetched again.
     pub(super) async fn download(&self, file: &Remote, into: &Path) -> Result<(), Trouble> {
-        let mut wait = FIRST_WAIT;
-        for _ in 0..TRIES {
-            match self.attempt(file, into).await {
-                Err(Trouble::Passing(why) | Trouble::Damaged(why)) => {
-                    tracing::warn!("{why}; trying again");
-                }
-                end => return end,
-            }
-            tokio::time::sleep(wait).await;
-            wait *= 2;
+        let mut retries = 0;
+        while let Err(trouble) = self.attempt(file, into).await {
+            self.back_off(trouble, &mut retries).await?;
         }
-        self.attempt(file, into).await
+        Ok(())
+    }
+
+    /// Waits until the next try is due, or returns the trouble if there is to be none.
+    async fn back_off(&self, trouble: Trouble, retries: &mut u32) -> Result<(), Trouble> {
+        let (why, asked) = match &trouble {
+            Trouble::Passing(why) | Trouble::Damaged(why) => (why, None),
+            Trouble::Busy { why, wait, .. } if !self.cached => (why, *wait),
+            _ => return Err(trouble),
+        };
+        let wait = asked.unwrap_or(FIRST_WAIT * (1 << *retries));
+        if *retries == TRIES || wait > WAIT_MAX {
+            return Err(trouble);
+        }
+        tracing::warn!("{why}; trying again in {wait:?}");
+        tokio::time::sleep(wait).await;
+        *retries += 1;
+        Ok(())
     }
 
     async fn attempt(&self, file: &Remote, into: &Path) -> Result<(), Trouble> {
@@ -292,30 +317,18 @@ impl Hub {
         repo: &str,
         request: impl Fn() -> RequestBuilder,
     ) -> Result<Response, Trouble> {
-        let mut wait = FIRST_WAIT;
-        let mut left = TRIES;
+        let mut retries = 0;
         loop {
             let trouble = match request().send().await {
                 Ok(answer) if answer.status().is_success() || answer.status().is_redirection() => {
                     return Ok(answer);
                 }
-                Ok(answer) => {
-                    let after = text(answer.headers(), RETRY_AFTER.as_str());
-                    let after = after.and_then(|after| after.parse().ok().map(Duration::from_secs));
-                    wait = after.unwrap_or(wait).min(WAIT_MAX);
-                    self.refused(repo, &answer)
-                }
+                Ok(answer) => self.refused(repo, &answer),
                 // Nobody is there: waiting for it helps no one who has the model already.
                 Err(error) if error.is_connect() => return Err(passing(&self.endpoint, &error)),
                 Err(error) => passing(&self.endpoint, &error),
             };
-            match (trouble, left) {
-                (Trouble::Passing(why), 1..) => tracing::warn!("{why}; trying again"),
-                (trouble, _) => return Err(trouble),
-            }
-            tokio::time::sleep(wait).await;
-            wait *= 2;
-            left -= 1;
+            self.back_off(trouble, &mut retries).await?;
         }
     }
 
@@ -326,10 +339,21 @@ impl Hub {
         let at = format!("{}/{repo}", self.endpoint);
         let what = |words: &str| format!("{at}: {words} (HTTP {})", status.as_u16());
         let spelling = "check the spelling; --model takes a folder or GGUF file too";
+        let busy = |words: &str, help| {
+            let wait = asked_wait(answer.headers());
+            let time = wait.map(|wait| format!(" for the next {} s", wait.as_secs()));
+            Trouble::Busy { why: what(&(words.to_owned() + &time.unwrap_or_default())), help, wait }
+        };
         let fault = match (code.as_str(), status.as_u16()) {
-            (_, 408 | 416 | 429 | 500..) => {
-                return Trouble::Passing(what("the hub is temporarily unavailable"));
+            (_, 429) => {
+                let help = match self.token {
+                    Some(_) => LATER,
+                    None => "set HF_TOKEN for a higher limit, or start again later to resume",
+                };
+                return busy("the hub's rate limit is used up", help);
             }
+            (_, 500..) => return busy("the hub is unavailable", LATER),
+            (_, 408 | 416) => return Trouble::Passing(what("the request failed")),
             ("GatedRepo", _) | (_, 403) => Fault::new(
                 what("access is limited to accounts that accepted its terms"),
                 format!("accept them at {at}, and set HF_TOKEN to a token of that account"),
@@ -356,6 +380,22 @@ impl Hub {
             "check HF_ENDPOINT and any proxies or captive portals",
         ))
     }
+}
+
+/// How long the hub asks us to wait: by `RateLimit: "api";r=0;t=55` (no requests remain for 55 s),
+/// or else by `Retry-After`.
+pub(super) fn asked_wait(headers: &HeaderMap) -> Option<Duration> {
+    let reset = |limit: &str| {
+        let number = |key: &str| {
+            let mut pairs = limit.split(';').filter_map(|pair| pair.split_once('='));
+            pairs.find(|(name, _)| name.trim() == key)?.1.trim().parse::<u64>().ok()
+        };
+        // One more second, because the time is rounded.
+        number("t").filter(|_| number("r") == Some(0)).map(|seconds| seconds.saturating_add(1))
+    };
+    let limits = headers.get_all("ratelimit").iter().filter_map(|value| value.to_str().ok());
+    let reset = limits.flat_map(|limits| limits.split(',')).filter_map(reset).max();
+    reset.or_else(|| text(headers, RETRY_AFTER.as_str())?.parse().ok()).map(Duration::from_secs)
 }
 
 fn text(headers: &HeaderMap, name: &str) -> Option<String> {

@@ -64,3 +64,34 @@ fn what_of_a_repository_is_the_model() {
         assert!(nothing.contains("no usable model files"), "{nothing}");
     }
 }
+
+/// The wait for this `RateLimit` header beside `Retry-After: 7`.
+fn wait(limit: &[u8]) -> Option<u64> {
+    let mut headers = reqwest::header::HeaderMap::new();
+    headers.insert("retry-after", 7.into());
+    headers.insert("ratelimit", limit.try_into().ok()?);
+    super::fetch::asked_wait(&headers).map(|wait| wait.as_secs())
+}
+
+/// M7.
+#[test]
+fn an_exhausted_rate_limit_comes_before_retry_after() {
+    for (limit, seconds) in [
+        (r#""api";r=0;t=55"#, 56),
+        (r#""api"; r=9; t=200, "resolvers"; t = 20; r = 0"#, 21),
+        (r#""api";r=3;t=55"#, 7),
+        (r#""api";r=0;t=-1"#, 7),
+        (r#""api";r=0;t=18446744073709551615"#, u64::MAX),
+    ] {
+        assert_eq!(wait(limit.as_bytes()), Some(seconds), "{limit}");
+    }
+}
+
+#[test]
+fn fuzz_rate_limits() {
+    let words = ["r=0;", "t=", ";", ",", "=", "9", "0", " ", "\"", "é"];
+    for picks in 0..10_000 {
+        let limit = [1, 10, 100, 1000].map(|place| words[picks / place % 10]).concat();
+        assert!(wait(limit.as_bytes()).unwrap() > 0, "{limit}");
+    }
+}

@@ -18,7 +18,7 @@ pub(crate) struct Asked {
     /// Method and path.
     pub(crate) what: String,
     pub(crate) range: Option<String>,
-    /// Whether it came with a token.
+    /// Whether it came with the right token.
     pub(crate) token: bool,
 }
 
@@ -39,6 +39,8 @@ pub(crate) struct Mood {
     pub(crate) adds: usize,
     /// So many times the rest of a large file is not given now.
     pub(crate) busy: usize,
+    /// Answers 429 once to a path that begins so, with a rate limit that lasts so many seconds.
+    pub(crate) limits: Vec<(&'static str, u32)>,
 }
 
 struct Shared {
@@ -131,7 +133,7 @@ impl Shared {
             let (name, value) = line.split_once(':').unwrap();
             match name.to_ascii_lowercase().as_str() {
                 "range" => range = Some(value.trim().to_owned()),
-                "authorization" => token = true,
+                "authorization" => token = value.trim() == format!("Bearer {}", super::SECRET),
                 _ => {}
             }
         }
@@ -156,13 +158,17 @@ impl Shared {
         if let Some((status, word)) = mood.refuses {
             return head(&format!("{status} No"), &format!("x-error-code: {word}\r\n"), 0).into();
         }
+        if let Some(at) = mood.limits.iter().position(|(start, _)| path.starts_with(start)) {
+            let limit = format!("RateLimit: \"api\";r=0;t={}\r\n", mood.limits.remove(at).1);
+            return head("429 Too Many Requests", &limit, 0).into();
+        }
         if path == format!("/api/models/{}/revision/main", self.repo) {
             let names = self.files.keys().map(|name| json!({ "rfilename": name }));
             let list = json!({ "sha": COMMIT, "siblings": names.collect::<Vec<_>>() }).to_string();
             return [head("200 OK", "", list.len()), list].concat().into();
         }
         let path = path.split('?').next().unwrap();
-        let name = path.rsplit('/').next().unwrap();
+        let name = path.rsplit(&format!("{COMMIT}/")).next().unwrap().trim_start_matches("/store/");
         let resolve = path.starts_with(&format!("/{}/resolve/{COMMIT}/", self.repo));
         let (true, Some(bytes)) = (resolve || path.starts_with("/store/"), self.files.get(name))
         else {
