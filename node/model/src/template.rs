@@ -140,27 +140,12 @@ impl ChatTemplate {
         if request.messages.is_empty() {
             return Err(TemplateError::Empty);
         }
-        self.render_tolerantly(request).or_else(|error| {
-            // The APIs know more levels of effort than some templates accept.
-            let known = request.variables.iter().filter(|(name, _)| name != "reasoning_effort");
-            let variables = &known.cloned().collect::<Vec<_>>();
-            if variables.len() == request.variables.len() {
-                return Err(error);
-            }
-            self.render_tolerantly(&RenderRequest { variables, ..*request })
-        })
-    }
-
-    /// Tries the tools as they are, then completed, then in our own tool prompt.
-    fn render_tolerantly<M: AsMessage>(
-        &self,
-        request: &RenderRequest<'_, M>,
-    ) -> Result<String, TemplateError> {
         let none: &[M] = &[];
         let folded = || self.render_with(request, none, &Skills { tools: false, ..self.skills });
         if request.tools.is_empty() || !self.skills.tools {
             return folded();
         }
+        // The tools as they are, then completed, then in our own tool prompt.
         self.render_with(request, request.tools, &self.skills_with_tools).or_else(|_| {
             let tools = request.tools.iter().map(|tool| tools::completed(tool.borrow()));
             match self.render_with(request, &tools.collect::<Vec<_>>(), &self.skills_with_tools) {

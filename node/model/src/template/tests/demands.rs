@@ -102,8 +102,10 @@ fn each_named_template_is_used_as_far_as_it_goes() {
     check(&template, "rich-tool", "[system]# Tools");
 }
 
+/// The frontend relies on the refusal to find the values that a template accepts.
 #[test]
-fn an_effort_that_the_template_refuses_is_left_out() {
-    let head = "{{ raise_exception('no') if reasoning_effort == 'high' }}<{{ enable_thinking }}>";
-    check(&template(&source(head, "{{ m.content }}")), "thinking-on", "<True>");
+fn variables_reach_the_template_and_may_be_refused() {
+    let template = template("{{ raise_exception('no') if reasoning_effort }}{{ enable_thinking }}");
+    assert_eq!(History::named("thinking-off").prompt(&template).unwrap(), "False");
+    assert!(History::named("thinking-on").prompt(&template).is_err());
 }
