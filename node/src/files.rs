@@ -12,23 +12,25 @@ pub(crate) const TEXT_MAX: u64 = 4 << 20;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Does what a shell would have done: drops quotes and spaces around a path, and expands a leading
-/// `~` or `$VARIABLE`. A path that exists as written is kept, because release 7366b15 expanded
+/// `~` and each `$VARIABLE`. A path that exists as written is kept, because release 7366b15 expanded
 /// nothing and may have put a node's identity there.
 pub(crate) fn expand(path: &Path) -> PathBuf {
     let Some(text) = path.to_str().filter(|_| !path.exists()).map(unquote) else {
         return path.to_owned();
     };
-    let (first, rest) = text.split_once('/').unwrap_or((text, ""));
-    let start = match first.strip_prefix('$') {
-        Some(name) => std::env::var_os(name.trim_matches(['{', '}'])).map(PathBuf::from),
-        None if first == "~" => std::env::home_dir(),
-        None => None,
-    };
-    let Some(mut path) = start.filter(|start| !start.as_os_str().is_empty()) else {
-        return text.into();
-    };
-    path.extend(rest.split('/').filter(|part| !part.is_empty()));
-    path
+    let mut path = PathBuf::new();
+    for part in Path::new(text) {
+        let value = match part.to_str().and_then(|part| part.strip_prefix('$')) {
+            Some(name) => std::env::var_os(name.trim_matches(['{', '}'])),
+            None if part == "~" && path.as_os_str().is_empty() => {
+                std::env::home_dir().map(Into::into)
+            }
+            None => None,
+        };
+        path.push(value.as_deref().filter(|value| !value.is_empty()).unwrap_or(part));
+    }
+    // Paths compare by component, so this keeps the spelling of one with nothing to expand.
+    if path == Path::new(text) { text.into() } else { path }
 }
 
 /// [`expand`] for a model, which is a name or a path.
@@ -68,17 +70,12 @@ pub(crate) fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Converts UTF-16, which PowerShell writes, and drops byte order marks at the start of every line,
-/// where joined files have them. Other bytes are not checked.
+/// where joined files have them.
 pub(crate) fn to_utf8(bytes: Vec<u8>) -> io::Result<Vec<u8>> {
-    let mut bytes = match bytes[..] {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => {
-            from_utf16(&Zeroizing::new(bytes), u16::from_le_bytes)?
-        }
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => {
-            from_utf16(&Zeroizing::new(bytes), u16::from_be_bytes)?
-        }
-        _ => bytes,
-    };
+    let mut bytes = model::without_bom(bytes);
+    if bytes.contains(&0) {
+        return Err(invalid("it is neither UTF-8 nor UTF-16 text; save it as UTF-8".into()));
+    }
     let (mut from, mut to) = (0, 0);
     while from < bytes.len() {
         if bytes[from..].starts_with(BYTE_ORDER_MARK) {
@@ -91,16 +88,6 @@ pub(crate) fn to_utf8(bytes: Vec<u8>) -> io::Result<Vec<u8>> {
     }
     bytes.truncate(to);
     Ok(bytes)
-}
-
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<Vec<u8>> {
-    let (pairs, odd) = bytes.as_chunks();
-    let mut text = String::with_capacity(pairs.len() + BYTE_ORDER_MARK.len());
-    text.extend(char::decode_utf16(pairs.iter().copied().map(unit)).map(|c| c.unwrap_or('\0')));
-    if text.contains('\0') || !odd.is_empty() {
-        return Err(invalid("it is neither UTF-8 nor UTF-16 text; save it as UTF-8".into()));
-    }
-    Ok(text.into_bytes())
 }
 
 fn invalid(why: String) -> io::Error {

@@ -5,6 +5,7 @@ mod hub;
 use crate::clock::Clock;
 use crate::config::{EngineConfig, LogConfig};
 use crate::fault::Fault;
+use crate::files::expand;
 use frontend::Format;
 use model::{Date, Model, OpenOptions, SplitName};
 use std::ffi::OsString;
@@ -12,11 +13,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const BUG: &str = "this is a bug; please report it";
-
-fn expand(path: &Path) -> PathBuf {
-    let home = std::env::home_dir().zip(path.strip_prefix("~").ok());
-    home.map_or_else(|| path.to_owned(), |(home, rest)| home.join(rest))
-}
 
 /// The cache folder of the environment.
 fn cache_home() -> PathBuf {

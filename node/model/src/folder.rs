@@ -90,15 +90,18 @@ fn read(path: &Path, most: u64) -> Result<Option<Vec<u8>>, ModelError> {
     Ok(Some(without_bom(bytes)))
 }
 
-/// The content of a text file without its byte order mark; UTF-16 becomes UTF-8.
+/// The content of a text file without its byte order mark. UTF-16 becomes UTF-8, with NUL in
+/// place of invalid units.
 pub fn without_bom(mut bytes: Vec<u8>) -> Vec<u8> {
     let utf16 = |text: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = text.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units).into_bytes()
+        let (pairs, odd) = text.as_chunks();
+        let chars =
+            char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::unwrap_or_default);
+        chars.chain(odd.iter().map(|_| '\0')).collect::<String>().into_bytes()
     };
     match bytes.as_slice() {
-        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
-        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
+        [0xff, 0xfe, text @ ..] | text @ [1..=0x7f, 0, ..] => utf16(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] | text @ [0, 1..=0x7f, ..] => utf16(text, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, ..] => bytes.split_off(3),
         _ => bytes,
     }

@@ -1,6 +1,6 @@
 //! Wrong requests over HTTP: the dialect's words, and the node goes on.
 
-use crate::kit::Cluster;
+use crate::kit::{Cluster, entry_only, with_config};
 use crate::models::tiny;
 use crate::prompts::text;
 use crate::stream::path;
@@ -126,4 +126,27 @@ async fn counting_the_tokens_of_a_long_text_takes_memory_in_proportion() {
         println!("{path}: {} MiB at the peak", taken >> 20);
         assert!(taken < TOKENS_OF_1_MB, "{path} took {} MiB", taken >> 20);
     }
+}
+
+/// Case K4, from the entry node to the embedded engine of another node and back.
+#[tokio::test]
+async fn bias_penalties_and_logprobs_reach_the_engine() {
+    let cluster = Cluster::start(&tiny(), vec![with_config(""), entry_only()]).await;
+    let (_, letter) = cluster.post(1, "/tokenize", &json!({"prompt": "a"})).await;
+    let choice = async |penalty: f64| {
+        let body = json!({
+            "messages": [{"role": "user", "content": "Repeat"}], "temperature": 0, "max_tokens": 60,
+            "logit_bias": {letter["tokens"][0].to_string(): 60}, "frequency_penalty": penalty,
+            "logprobs": true, "top_logprobs": 2,
+        });
+        cluster.post(1, "/v1/chat/completions", &body).await.1["choices"][0].clone()
+    };
+    let plain = choice(0.0).await;
+    assert_eq!(plain["message"]["content"], "a".repeat(60));
+    assert_ne!(choice(2.0).await["message"], plain["message"]);
+    let last = &plain["logprobs"]["content"][59];
+    assert!(
+        last["logprob"].as_f64().unwrap() < 0.0 && last["top_logprobs"][1].is_object(),
+        "{last}"
+    );
 }

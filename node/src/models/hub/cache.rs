@@ -3,9 +3,9 @@
 use super::fetch::{Hub, Remote, Trouble, hash_rest, hex};
 use super::plain;
 use crate::fault::Fault;
-use crate::models::{cache_home, expand};
+use crate::files::expand;
+use crate::models::cache_home;
 use sha2::Sha256;
-use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -31,12 +31,7 @@ impl fmt::Display for Cache {
 /// The path in an environment variable. The hub's own tools expand `~`, `$NAME` and `${NAME}`.
 pub(super) fn path_in(variable: &str) -> Option<PathBuf> {
     let path = std::env::var_os(variable).filter(|path| !path.is_empty())?;
-    let substitute = |part: &OsStr| {
-        let name = part.to_str().and_then(|part| part.strip_prefix('$'));
-        let value = name.and_then(|name| std::env::var_os(name.trim_matches(['{', '}'])));
-        value.unwrap_or_else(|| part.to_owned())
-    };
-    Some(expand(Path::new(&path)).iter().map(substitute).collect())
+    Some(expand(Path::new(&path)))
 }
 
 /// `HF_HOME`, or where it is by default.

@@ -82,7 +82,7 @@ pub(super) struct Hub {
 /// The token of the environment, or the one that the hub's tools keep.
 fn token() -> Option<HeaderValue> {
     let clean = |text: &str| {
-        let token = text.trim_start_matches('\u{feff}').trim();
+        let token = crate::files::unquote(text);
         (!token.is_empty()).then(|| Zeroizing::new(format!("Bearer {token}")))
     };
     let variable = |name: &str| clean(&Zeroizing::new(std::env::var(name).ok()?));
@@ -91,8 +91,7 @@ fn token() -> Option<HeaderValue> {
             return None;
         }
         let path = cache::path_in("HF_TOKEN_PATH").unwrap_or_else(|| cache::home().join("token"));
-        let bytes = Zeroizing::new(model::without_bom(std::fs::read(path).ok()?));
-        clean(std::str::from_utf8(&bytes).ok()?)
+        clean(&crate::files::read_secret(&path).ok()?)
     };
     let bearer =
         ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(variable).or_else(file)?;

@@ -227,7 +227,8 @@ rows! {
         };
 
     a17: "a template's failure was a 500",
-        vec![messages(json!({"messages": [user("a"), user("b")]})).on(alternating())],
+        vec![messages(json!({"messages": [{"role": "assistant", "content": "a"}, user("b")]}))
+            .on(alternating())],
         |told| {
             assert_eq!(told[0].status(), 400);
             let error = &told[0].body()["error"];
