@@ -113,7 +113,14 @@ impl Home {
             }
         }
         duplicate::check(dir, args.new_identity)?;
-        let nonce = Incarnation::nonce_at(Clock::unix_ms(), u64::from_le_bytes(entropy()?));
+        let started = get(&records, "boot", b"started")?;
+        if started.is_some() {
+            records.delete("boot", b"started").map_err(record_fault)?;
+        }
+        let nonce = Incarnation::nonce_at(
+            started.unwrap_or_else(Clock::unix_ms),
+            u64::from_le_bytes(entropy()?),
+        );
         let incarnation = records.next_incarnation(nonce).map_err(record_fault)?;
         let membership: Option<Membership> = get(&records, "cluster", b"self")?;
         let keypair = Keypair::from_seed(identity.seed());

@@ -94,6 +94,11 @@ impl Incarnation {
         !((unix_ms << 22) | (random >> 42))
     }
 
+    /// When its process started, in Unix milliseconds.
+    pub fn started_ms(self) -> u64 {
+        !self.nonce >> 22
+    }
+
     /// Of two running processes with one identity, the one that started first keeps it.
     pub fn started_before(self, other: Self) -> bool {
         self.nonce > other.nonce

@@ -192,7 +192,7 @@ impl Gossip {
         };
         beat.signature = self.config.keypair.sign(&beat.signed_bytes());
         self.beat_told = now;
-        self.beat_directly(&beat, out);
+        self.beat_directly(now, &beat, out);
         self.last_beat = Some(Box::new(beat.clone()));
         out.push(Out::Publish(Published::Heartbeat(Box::new(beat))));
     }

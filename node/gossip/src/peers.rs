@@ -36,7 +36,7 @@ pub(crate) struct Line {
     pub(crate) hello: Option<Incarnation>,
     /// The stream was lost and not found again.
     pub(crate) cut: bool,
-    said_hello: Option<Time>,
+    pub(crate) said_hello: Option<Time>,
     pub(crate) dial_at: Time,
     dials: u32,
 }

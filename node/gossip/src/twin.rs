@@ -59,13 +59,14 @@ impl Gossip {
         }
     }
 
-    /// Makes sure that a possible twin hears of this process. libp2p takes both for one peer, and
-    /// only the one that connected first can publish.
-    pub(crate) fn beat_directly(&self, beat: &Heartbeat, out: &mut Vec<Out>) {
-        if self.echo.is_some() {
-            let frame = || Direct::Heard(Box::new(beat.clone()));
-            let connected = self.members.iter().filter(|(_, member)| member.line.up);
-            out.extend(connected.map(|(to, _)| Out::Direct { to: *to, frame: frame() }));
+    /// Makes sure that a twin hears of this process. libp2p takes both for one peer and lets only the
+    /// first connection publish, so heartbeats also go over new streams, and over all during an echo.
+    pub(crate) fn beat_directly(&self, now: Time, beat: &Heartbeat, out: &mut Vec<Out>) {
+        for (to, member) in self.members.iter().filter(|(_, member)| member.line.up) {
+            let new = member.line.said_hello.is_some_and(|at| now.since(at) < LIVE_SPAN);
+            if self.echo.is_some() || new && member.contact.site == beat.contact.site {
+                out.push(Out::Direct { to: *to, frame: Direct::Heard(Box::new(beat.clone())) });
+            }
         }
     }
 

@@ -18,7 +18,8 @@ fn the_example_parses_and_states_the_defaults() {
 fn the_example_documents_every_key() {
     // Every field of the Debug form stands in the example, be it commented out.
     let text = example();
-    let debug = format!("{:?}", Config::default());
+    // Without what stands in quotes.
+    let debug: String = format!("{:?}", Config::default()).split('"').step_by(2).collect();
     for word in debug.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')) {
         let is_key = debug.contains(&format!("{word}: "));
         if is_key && !word.is_empty() {

@@ -231,9 +231,13 @@ fn keep_level(node: &Node, level: u16) {
 
 /// The data folder was restored from an older copy: go beyond what others remember of this node.
 fn jump_past(node: &Arc<Node>, counter: u64) {
+    // The restart must not make this node the later of two twins.
+    if let Err(fault) = put(&node.records, "boot", b"started", &node.incarnation.started_ms()) {
+        return node.fail(fault);
+    }
     let fault = match node.records.raise_incarnation(counter) {
         Ok(()) => Fault::begin_again(format!(
-            "this node's data folder is an older copy: the cluster has already seen boot {counter}"
+            "the cluster has seen boot {counter} of this node, from a later state or a copy of its data folder"
         )),
         Err(error) => Fault::new(error, "check the disk of the data folder"),
     };
