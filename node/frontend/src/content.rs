@@ -40,8 +40,8 @@ pub(crate) struct Block {
     context: Lenient<String>,
     pub(crate) tool: Option<Box<Value>>,
     pub(crate) tool_name: Lenient<String>,
-    pub(crate) tool_references: Option<Content>,
-    pub(crate) tool_changes: Option<Content>,
+    pub(crate) tool_references: Lenient<Content>,
+    pub(crate) tool_changes: Lenient<Content>,
     pub(crate) cache_control: Option<CacheControl>,
 }
 

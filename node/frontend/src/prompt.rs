@@ -200,7 +200,7 @@ fn fits(served: &ServedModel, tokens: usize) -> Result<u32, ApiError> {
 }
 
 /// The tools in the head of the prompt.
-fn shown_tools(ask: &Ask) -> &[Message] {
+pub(crate) fn shown_tools(ask: &Ask) -> &[Message] {
     if ask.tool_choice == ToolChoice::None { &[] } else { &ask.tools }
 }
 
@@ -216,7 +216,15 @@ fn render_messages(
         variables: &ask.variables.values,
         add_generation_prompt,
     };
-    served.model.template().render(&request).map_err(|error| ApiError::prompt(error.to_string()))
+    let template = served.model.template();
+    let rendered = match template.render(&request) {
+        // Earlier releases ignored the variables and served the request.
+        Err(_) if !request.variables.is_empty() => {
+            template.render(&RenderRequest { variables: &[], ..request })
+        }
+        rendered => rendered,
+    };
+    rendered.map_err(|error| ApiError::prompt(error.to_string()))
 }
 
 fn render(ask: &Ask, served: &ServedModel) -> Result<Rendered, ApiError> {

@@ -254,7 +254,8 @@ pub(crate) fn resolve(
     let Some(key) = cluster.routing_key(&served, tenant, salt.as_ref()) else {
         return Err(Refusal::NoTarget { model: served.name }.into());
     };
-    ask.variables = std::mem::take(&mut ask.template).bind(&served);
+    ask.variables = std::mem::take(&mut ask.template)
+        .bind(&served, !crate::prompt::shown_tools(ask).is_empty());
     Ok((served, key))
 }
 

@@ -1,7 +1,8 @@
 //! Tools that are loaded or removed during a conversation.
 //!
-//! Each change is written into the message where it happens. The head of the prompt never
-//! changes, so the cached prefix stays valid.
+//! Each change is written into the message where it happens. The head of the prompt does not
+//! change, so the cached prefix stays valid. Only a head without tools gets the first one that is
+//! loaded, because templates explain how to call tools only if there are any.
 
 use crate::ask::{self, Ask, ToolChoice};
 use model::Message;
@@ -68,10 +69,15 @@ impl Toolbox {
     pub(crate) fn load(&mut self, name: &str) -> String {
         let Some(entry) = self.entry(name) else { return self.remove(name) };
         entry.state = State::Callable;
-        match std::mem::replace(&mut entry.written, true) {
-            true => format!("The tool {name} is available."),
-            false => format!("The tool {name} is now available:\n{}", *entry.definition),
+        if std::mem::replace(&mut entry.written, true) {
+            return format!("The tool {name} is available.");
         }
+        let definition = entry.definition.clone();
+        let notice = format!("The tool {name} is now available:\n{}", *definition);
+        if self.head.is_empty() {
+            self.head.push(definition);
+        }
+        notice
     }
 
     pub(crate) fn remove(&mut self, name: &str) -> String {

@@ -12,6 +12,8 @@ use serde_json::{Map, Value, json};
 const LEVELS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
 /// Harmony templates print any level, but their models know only these.
 const HARMONY_LEVELS: [&str; 3] = ["low", "medium", "high"];
+/// What some templates call the level `none`.
+const NO_THINK: &str = "no_think";
 const EFFORT_NAMES: [&str; 3] = ["reasoning_effort", "thinking_effort", "reasoning_strength"];
 /// Entries of `chat_template_kwargs` that are used.
 const KWARGS_MAX: usize = 256;
@@ -42,17 +44,19 @@ impl Requested {
         Self { thinking, effort, budget: None, kwargs }
     }
 
-    /// The variables for this model's template.
-    pub(crate) fn bind(self, served: &ServedModel) -> Variables {
+    /// The variables for this model's template, which may be another one if there are `tools`.
+    pub(crate) fn bind(self, served: &ServedModel, tools: bool) -> Variables {
         let kwargs = self.kwargs.unwrap_or_default();
         let switch = |name: &str| kwargs.get(name)?.as_bool();
         let thinking = switch("enable_thinking").or(switch("thinking")).or(self.thinking);
         let effort = kwargs.get("reasoning_effort").and_then(Value::as_str);
-        let effort = effort.or(self.effort.as_deref()).and_then(rank);
-        let effort = effort.or((thinking == Some(false)).then_some(0));
+        let off = (thinking == Some(false)).then_some("none");
+        let effort = effort.or(off).or(self.effort.as_deref()).and_then(rank);
 
-        let mut probe = Probe { template: served.model.template(), values: Vec::new() };
+        let mut probe = Probe { template: served.model.template(), tools, values: Vec::new() };
         let switched = thinking.is_some_and(|on| probe.set_thinking(on, self.budget));
+        let effort =
+            effort.or_else(|| rank("medium").filter(|_| thinking == Some(true) && probe.is_off()));
         let level = effort.and_then(|rank| probe.set_effort(rank, served.format));
         let mut effort = if switched && thinking == Some(false) { Some("none") } else { level };
 
@@ -79,6 +83,7 @@ fn rank(level: &str) -> Option<usize> {
 /// A template and the variables chosen for it so far.
 struct Probe<'a> {
     template: &'a ChatTemplate,
+    tools: bool,
     values: Vec<(String, Value)>,
 }
 
@@ -91,9 +96,10 @@ impl Probe<'_> {
     fn render(&self, name: &str, value: &Value) -> Option<String> {
         let others = self.values.iter().filter(|(known, _)| known != name).cloned();
         let variables: Vec<_> = others.chain([(name.to_owned(), value.clone())]).collect();
+        let tool = self.tools.then(|| json!({ "type": "function", "function": { "name": "f" } }));
         let request = RenderRequest {
             messages: &[json!({ "role": "user", "content": "x" })],
-            tools: &[],
+            tools: tool.as_slice(),
             variables: &variables,
             add_generation_prompt: true,
         };
@@ -125,19 +131,42 @@ impl Probe<'_> {
             | budget.is_some_and(|tokens| self.set("thinking_budget", tokens.into(), &[json!(-1)]))
     }
 
+    /// The value by which the template knows a level. One that it takes for `high`, as it would any
+    /// unknown word, is not a low level.
+    fn spelling(&self, name: &str, level: &str) -> Option<Value> {
+        let others = if level == "none" && self.mentions(NO_THINK) { &[NO_THINK][..] } else { &[] };
+        [level].iter().chain(others).map(|word| json!(word)).find(|value| {
+            match rank(level) < rank("medium") {
+                true => self.reads(name, value, &[json!("high")]),
+                false => self.mentions(name) && self.render(name, value).is_some(),
+            }
+        })
+    }
+
+    /// Whether the template thinks only if it is given an effort.
+    fn is_off(&self) -> bool {
+        EFFORT_NAMES.into_iter().any(|name| {
+            self.spelling(name, "none")
+                .is_some_and(|none| self.render(name, &none) == self.render("", &Value::Null))
+        })
+    }
+
     /// Sets and returns the nearest level that the template accepts; of two, the higher.
     fn set_effort(&mut self, wanted: usize, format: Format) -> Option<&'static str> {
-        let mut levels =
-            if format == Format::Harmony { &HARMONY_LEVELS[..] } else { &LEVELS }.to_vec();
+        let mut levels = match format {
+            Format::Harmony => HARMONY_LEVELS.to_vec(),
+            _ => LEVELS.into_iter().filter(|level| wanted == 0 || *level != "none").collect(),
+        };
         levels.reverse();
         levels.sort_by_key(|level| rank(level).map(|rank| rank.abs_diff(wanted)));
         EFFORT_NAMES.into_iter().find_map(|name| {
-            let accepted = |level: &&str| self.render(name, &json!(level)).is_some();
-            let level = self.mentions(name).then(|| levels.iter().copied().find(accepted))??;
+            let (level, value) =
+                levels.iter().find_map(|level| Some((*level, self.spelling(name, level)?)))?;
             let all = LEVELS.map(Value::from);
             // Some templates only test for `none`, so the other levels have no effect.
-            let graded = self.reads(name, &level.into(), &all[1..]);
-            (self.set(name, level.into(), &all) && graded).then_some(level)
+            let graded = self.reads(name, &value, &all[1..]);
+            self.values.push((name.to_owned(), value));
+            graded.then_some(level)
         })
     }
 }

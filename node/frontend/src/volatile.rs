@@ -6,10 +6,11 @@ use crate::content::Block;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Longer lines never match.
-const LINE_MAX: usize = 1024;
+/// Bytes of an omitted line that are kept for `why-miss`.
+const QUOTE_MAX: usize = 1024;
 /// Agents wrap their own additions to a user message in this tag.
 const REMINDER: &str = "<system-reminder>";
+const REMINDER_END: &str = "</system-reminder>";
 
 /// Patterns for the lines to leave out of prompts. A pattern matches a whole line, apart from
 /// the whitespace around it; `*` stands for any text.
@@ -45,8 +46,11 @@ impl TryFrom<Vec<String>> for VolatileLines {
 impl VolatileLines {
     /// The index of the pattern that matches.
     fn find(&self, line: &str) -> Option<usize> {
-        let line = Some(line.trim()).filter(|line| line.len() <= LINE_MAX)?;
-        self.0.iter().position(|pattern| matches(pattern, line))
+        let line = line.trim();
+        let inner = line.strip_prefix(REMINDER).and_then(|line| line.strip_suffix(REMINDER_END));
+        self.0.iter().position(|pattern| {
+            [line].into_iter().chain(inner).any(|line| matches(pattern, line.trim()))
+        })
     }
 
     /// Removes matching lines from the parts of a message that the client program wrote, and adds
@@ -57,19 +61,28 @@ impl VolatileLines {
         blocks: &mut [Block],
         omitted: &mut Vec<Arc<str>>,
     ) -> bool {
-        let several = blocks.len() > 1;
+        let count = blocks.len();
         let mut found = BTreeMap::new();
-        for text in blocks.iter_mut().filter_map(|block| block.text.as_mut()) {
-            let from_program = match (role, text.trim()) {
-                ("system" | "developer", _) => true,
-                ("user", text) if text.starts_with(REMINDER) => {
-                    text.ends_with("</system-reminder>")
-                }
-                ("user", text) => several && self.find(text).is_some() && !text.contains('\n'),
-                _ => false,
+        for (i, block) in blocks.iter_mut().enumerate() {
+            let Some(text) = &mut block.text else { continue };
+            let counters =
+                || text.lines().all(|line| line.trim().is_empty() || self.find(line).is_some());
+            let whole =
+                matches!(role, "system" | "developer") || role == "user" && count > 1 && counters();
+            if !(whole || role == "user" && text.contains(REMINDER)) {
+                continue;
+            }
+            let mut inside = false;
+            let from_program = |line: &str| {
+                let reminder = inside || line.starts_with(REMINDER);
+                inside = reminder && !line.contains(REMINDER_END);
+                whole || reminder
             };
-            if from_program && text.lines().any(|line| self.find(line).is_some()) {
-                *text = self.without(text, &mut found);
+            let Some((kept, lines)) = self.split(text, from_program) else { continue };
+            found.extend(lines.into_iter().map(|line| (self.find(line), quote(line))));
+            *text = kept;
+            if i + 1 < count && !text.is_empty() && !text.ends_with('\n') {
+                text.push('\n');
             }
         }
         let blank = |block: &Block| block.text.as_ref().is_some_and(|text| text.trim().is_empty());
@@ -78,45 +91,63 @@ impl VolatileLines {
         emptied
     }
 
-    fn without(&self, text: &str, found: &mut BTreeMap<usize, Arc<str>>) -> String {
-        let mut kept = String::with_capacity(text.len());
+    /// The text without its matching lines among the `eligible` ones, and those lines, if there are any.
+    fn split<'a>(
+        &self,
+        text: &'a str,
+        mut eligible: impl FnMut(&str) -> bool,
+    ) -> Option<(String, Vec<&'a str>)> {
+        text.lines().find_map(|line| self.find(line))?;
+        let (mut kept, mut lines) = (String::with_capacity(text.len()), Vec::new());
         for line in text.split_inclusive('\n') {
-            let Some(pattern) = self.find(line) else {
+            if !eligible(line.trim()) || self.find(line).is_none() {
                 kept.push_str(line);
                 continue;
-            };
-            found.insert(pattern, line.trim().into());
+            }
+            lines.push(line.trim());
             // Some clients append a blank line and a new counter in each call.
             kept.truncate(kept.trim_end().len());
             if !kept.is_empty() && line.ends_with('\n') {
                 kept.push('\n');
             }
         }
-        kept
+        (!lines.is_empty()).then_some((kept, lines))
     }
 
-    /// Handles a matching first or last line of the user messages that open the conversation. A
-    /// person may have typed it, so it stays, at the end of its message, until the model has answered.
+    /// Handles matching lines, outside code blocks, of the user messages that open the conversation. A
+    /// person may have typed them, so they stay, at the end of their message, until the model has answered.
     pub(crate) fn strip_opening(&self, ask: &mut Ask) {
+        if ask.messages.is_empty() && !ask.omitted.is_empty() {
+            ask.messages.push(ask::message("system", String::new()));
+        }
         let answer = ask.messages.iter().position(|message| message["role"] == "assistant");
         let answered = answer.is_some_and(|answer| answer + 1 < ask.messages.len());
         let opening = ask.messages.iter_mut().take(answer.unwrap_or(usize::MAX));
-        for message in opening.filter(|message| message["role"] == "user") {
-            let text = message["content"].as_str().unwrap_or_default().trim();
-            let last = text.rsplit_once('\n').filter(|_| answered).map(|(rest, line)| (line, rest));
-            let mut edges = text.split_once('\n').into_iter().chain(last);
-            let Some((line, rest)) = edges.find(|(line, _)| self.find(line).is_some()) else {
+        let opening: Vec<_> = opening.filter(|message| message["role"] == "user").collect();
+        let several = opening.len() > 1;
+        for message in opening {
+            let mut in_code = false;
+            let outside_code = |line: &str| {
+                in_code ^= line.starts_with("```");
+                !in_code
+            };
+            let split = self.split(message["content"].as_str().unwrap_or_default(), outside_code);
+            let Some((kept, lines)) = split.filter(|(kept, _)| several || !kept.is_empty()) else {
                 continue;
             };
-            let text = if answered {
-                ask.omitted.push(line.trim().into());
-                rest.to_owned()
+            let text = if answered || kept.is_empty() {
+                ask.omitted.extend(lines.last().copied().map(quote));
+                kept
             } else {
-                format!("{rest}\n{line}")
+                format!("{kept}\n{}", lines.join("\n"))
             };
             *message = ask::message("user", text);
         }
     }
+}
+
+fn quote(line: &str) -> Arc<str> {
+    line.split_at(line.floor_char_boundary(QUOTE_MAX)).0.into()
 }
 
 fn matches(pattern: &str, line: &str) -> bool {

@@ -45,6 +45,7 @@ struct ChatRequest {
     presence_penalty: Lenient<f64>,
     repetition_penalty: Lenient<f64>,
     logit_bias: Lenient<Map<String, Value>>,
+    reasoning: Option<Value>,
     reasoning_effort: Lenient<String>,
     chat_template_kwargs: Lenient<Map<String, Value>>,
     cache_salt: Option<String>,
@@ -206,7 +207,10 @@ pub(crate) fn read_on(
         omitted: history.omitted.clone(),
         controls: controls.clamped(),
         template: variables::Requested::openai(
-            request.reasoning_effort.0,
+            request
+                .reasoning_effort
+                .0
+                .or_else(|| Some(request.reasoning?["effort"].as_str()?.into())),
             request.chat_template_kwargs.0,
         ),
         tool_choice,

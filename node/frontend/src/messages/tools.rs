@@ -93,8 +93,8 @@ impl Change {
         }
         for (field, content) in [
             ("content", &block.content),
-            ("tool_references", &block.tool_references),
-            ("tool_changes", &block.tool_changes),
+            ("tool_references", &block.tool_references.0),
+            ("tool_changes", &block.tool_changes.0),
         ] {
             for (i, inner) in content.iter().flat_map(|content| content.blocks()).enumerate() {
                 Self::find(inner, &format!("{at}.{field}[{i}]"), found)?;

@@ -151,6 +151,7 @@ pub(crate) fn read(
         nvext,
         ..history
     };
+    let defined = tools.toolbox.choosable();
     tools.toolbox.equip(&mut ask);
     volatile.strip_opening(&mut ask);
     let seal = wanted("reasoning.encrypted_content").then(|| seal.clone());
@@ -161,7 +162,7 @@ pub(crate) fn read(
     ];
     let echo =
         Echo { fields: fields(request), controls, seal, keep, unkept: None, tools: tools.table };
-    let shown = ask.messages.iter().chain(&*ask.tools);
+    let shown = ask.messages.iter().chain(&defined);
     let shown = shown.map(|message| weight(message)).sum();
     Ok((ask, echo.bounded(shown)))
 }
@@ -273,7 +274,8 @@ fn repeated_format(mut format: Value) -> Value {
 fn fields(request: ResponsesRequest) -> Map<String, Value> {
     let format = request.text.and_then(|text| text.format);
     let format = format.filter(Value::is_object).map(repeated_format);
-    let text = json!({ "format": format.unwrap_or(json!({ "type": "text" })) });
+    let text =
+        json!({ "format": format.unwrap_or(json!({ "type": "text" })), "verbosity": "medium" });
     let fields = json!({
         "background": false,
         "frequency_penalty": 0.0,

@@ -277,6 +277,10 @@ impl Tools {
 pub(super) fn repeated(mut tools: Vec<Value>) -> Vec<Value> {
     tools.retain(is_offered);
     for tool in &mut tools {
+        // Grammars are not enforced.
+        if let Some(format) = tool.get_mut("format") {
+            *format = json!({ "type": "text" });
+        }
         if tool["type"] == "function"
             && let Some(tool) = tool.as_object_mut()
         {

@@ -155,9 +155,8 @@ async fn what_no_prompt_shows_is_kept_up_to_a_bound() {
         let (one, _) = responded(node, &ask(&hidden(500_000), &[])).await;
         assert_eq!((&one["store"], one.get("nvext")), (&json!(true), None));
         let long = "x".repeat(2 << 20);
-        let deferred =
-            json!({"type": "function", "name": "f", "description": long, "defer_loading": true});
-        for body in [ask(&hidden(2 << 20), &[]), ask(&user, &[deferred])] {
+        let odd = json!({"type": "function", "name": "f", "note": long});
+        for body in [ask(&hidden(2 << 20), &[]), ask(&user, &[odd])] {
             let (other, _) = responded(node, &body).await;
             assert_eq!((&other["status"], &other["store"]), (&json!("completed"), &json!(false)));
             assert_eq!(other["nvext"]["stored"]["state"], "failed");

@@ -219,3 +219,21 @@ async fn any_block_in_any_place_with_any_field_mistyped_is_served_or_refused() {
         }
     }
 }
+
+#[tokio::test]
+async fn the_first_loaded_tool_brings_the_call_syntax() {
+    let added = json!({"type": "additional_tools", "tools": [{"type": "function", "name": "w"}]});
+    let body = json!({"input": [{"role": "user", "content": "q"}, added]});
+    assert!(Node::saying("ok").text(RESPONSES, &body).await.contains("\"arguments\""));
+}
+
+#[tokio::test]
+async fn a_response_with_many_deferred_tools_is_stored() {
+    let tool = |n| {
+        json!({
+            "type": "function", "name": format!("t{n}"), "description": "x".repeat(4000), "defer_loading": true,
+        })
+    };
+    let body = json!({"input": "q", "tools": (0..600).map(tool).collect::<Vec<_>>()});
+    assert_eq!(Node::saying("ok").post(RESPONSES, &body).await.json()["store"], true);
+}

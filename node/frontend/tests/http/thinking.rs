@@ -112,3 +112,34 @@ async fn a_level_is_not_repeated_if_the_template_only_switches() {
         assert_eq!(node.post(RESPONSES, &body).await.json()["reasoning"]["effort"], applied);
     }
 }
+
+#[tokio::test]
+async fn the_switch_works_on_templates_that_know_only_efforts() {
+    for thinks in [
+        "reasoning_effort != 'none'",
+        "reasoning_effort not in ['low', 'minimal']",
+        "reasoning_effort | default('no_think') != 'no_think'",
+    ] {
+        let source = ["{{ messages[0].content }} {{ 'adaptive' if ", thinks, " else 'disabled' }}"];
+        let model = variant(&source.concat(), &[]);
+        let node = Node::new(Fake { model, ..Fake::new(say("ok")) }, Limits::default());
+        for (kind, effort) in [("disabled", Some("high")), ("disabled", None), ("adaptive", None)] {
+            let fields = json!({"thinking": {"type": kind}, "output_config": {"effort": effort}});
+            assert_eq!(
+                node.text(MESSAGES, &hello(MESSAGES, fields)).await,
+                format!("hi {kind}"),
+                "{thinks}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_switch_that_only_counts_with_tools_is_found() {
+    let source = "{% for m in messages %}{{ m | tojson }}{% endfor %}\
+        {% if tools %}{{ tools | tojson }} thinks: {{ enable_thinking }}{% endif %}";
+    let node =
+        Node::new(Fake { model: variant(source, &[]), ..Fake::new(say("ok")) }, Limits::default());
+    let fields = json!({"reasoning": {"effort": "none"}, "tools": [{"type": "function", "function": {"name": "w"}}]});
+    assert!(node.text(CHAT, &hello(CHAT, fields)).await.ends_with("thinks: False"));
+}

@@ -35,6 +35,10 @@ async fn a_running_counter_does_not_change_the_prompt() {
             said("user", [block(&reminder), block("Rules")]),
             said("user", format!("{line}\nRules")),
             said("user", format!("Rules\n{line}")),
+            said("user", format!("{line}\nRules\nToken usage: {n}/9; 8 remaining\nMore")),
+            said("user", format!("{reminder}\nRules")),
+            said("user", [block(&reminder.replace('\n', "")), block("Rules")]),
+            said("system", format!("x-anthropic-billing-header: {}\nRules", "x".repeat(n * 2000))),
         ]
     };
     for path in [CHAT, MESSAGES, RESPONSES] {
@@ -65,6 +69,11 @@ async fn what_people_tools_and_the_model_wrote_is_kept() {
         let text = node.text(CHAT, &opening_with(&message)).await;
         assert!(text.contains(message["content"].as_str().unwrap()), "{text}");
     }
+    let between = format!(
+        "<system-reminder>a</system-reminder>\n{line}\n<system-reminder>b</system-reminder>"
+    );
+    let messages = [said("user", "q"), said("assistant", "a"), said("user", between.clone())];
+    assert!(node.text(CHAT, &json!({"messages": messages})).await.contains(&between));
     for question in [format!("{line}\nExplain"), format!("Explain\n{line}")] {
         let text = node.text(CHAT, &json!({"messages": [said("user", question)]})).await;
         assert!(text.contains(&format!("Explain\n{line}")), "{text}");
