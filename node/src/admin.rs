@@ -105,6 +105,6 @@ async fn explain(State(node): State<Arc<Node>>, Json(body): Json<Value>) -> Resp
 }
 
 async fn leave(State(node): State<Arc<Node>>) -> Json<Value> {
-    node.begin_leave();
+    node.begin_leave(true);
     Json(json!({ "leaving": true }))
 }

@@ -32,6 +32,11 @@ impl Fault {
         self.again
     }
 
+    /// What went wrong, without the help.
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
     /// The exit code.
     pub(crate) fn code(&self) -> u8 {
         self.code

@@ -4,6 +4,7 @@ use crate::clock::Clock;
 use crate::node::Node;
 use crate::run;
 use crate::serve::STREAM_ITEMS;
+use crate::startup::duplicate;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use protocol::card::BlobDigest;
@@ -15,7 +16,7 @@ use protocol::time::Span;
 use protocol::trust::{JoinRole, JoinToken, LABEL_ISSUER, MemberCert};
 use protocol::wire::blocks::BlocksRequest;
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
-use protocol::wire::join::{Admission, JoinAnswer, JoinRefusal, JoinRequest};
+use protocol::wire::join::{Admission, Credentials, JoinAnswer, JoinRefusal, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -109,10 +110,16 @@ impl transfer::Host for NodeHost {
         })
     }
 
-    fn rejoin(&self, cert: MemberCert) {
-        if let Some(node) = self.node() {
-            node.board.send(Input::Gossip(gossip::In::Admitted(cert)));
+    fn rejoin(&self, theirs: Credentials, from: SocketAddr) {
+        let Some(node) = self.node() else { return };
+        if theirs.cert.node == node.id {
+            return duplicate::found(&node, theirs.incarnation, &from.ip().to_string());
         }
+        node.rejoins
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(theirs.cert.node, node.clock.now());
+        node.board.send(Input::Gossip(gossip::In::Admitted(theirs.cert)));
     }
 
     fn serve(

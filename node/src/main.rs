@@ -81,7 +81,7 @@ fn main() -> ExitCode {
 /// Replaces this process by a new one with the same arguments; comes back only when that fails.
 fn begin_again(fault: Fault) -> Fault {
     use std::os::unix::process::CommandExt;
-    eprintln!("restarting: {fault}");
+    eprintln!("restarting: {}", fault.message());
     let Ok(program) = std::env::current_exe() else { return fault };
     let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
     eprintln!("cannot restart: {error}");

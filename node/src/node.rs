@@ -16,6 +16,7 @@ use protocol::id::{EngineId, Incarnation, NodeId, TenantId};
 use protocol::op::EngineSpec;
 use protocol::plan::Placed;
 use protocol::prompt::{Prompt, Refusal};
+use protocol::time::Time;
 use protocol::trust::{JoinToken, LABEL_ISSUER, TokenFields, UnixTime};
 use protocol::wire::join::JoinRefusal;
 use router::{IndexReader, Loads, Policy, Query};
@@ -104,6 +105,8 @@ pub(crate) struct Node {
     /// The site's level, once it is on disk.
     pub(crate) level: AtomicU16,
     pub(crate) reach: RwLock<Reach>,
+    /// When each member last showed its certificate because it could not connect.
+    pub(crate) rejoins: Mutex<BTreeMap<NodeId, Time>>,
     pub(crate) transfer: Arc<transfer::Transfer>,
     pub(crate) admin_key: Zeroizing<String>,
     pub(crate) draining: AtomicBool,
@@ -402,14 +405,18 @@ impl Node {
         }
     }
 
-    /// Hands over its replicated records, says goodbye and stops.
-    pub(crate) fn begin_leave(self: &Arc<Self>) {
+    /// Hands over its replicated records, says goodbye and stops. The others keep looking for it unless
+    /// it leaves `for_good`.
+    pub(crate) fn begin_leave(self: &Arc<Self>, for_good: bool) {
         self.draining.store(true, Ordering::Relaxed);
         self.board.send(wiring::Input::State(state::In::Leave));
         let node = self.clone();
         self.tasks.spawn(async move {
             if tokio::time::timeout(HAND_OVER_WITHIN, node.board.handed_over()).await.is_err() {
                 tracing::warn!("not all replicated records were handed over in time");
+            }
+            if for_good {
+                node.board.send(wiring::Input::Gossip(gossip::In::Withdraw));
             }
             node.board.send(wiring::Input::Gossip(gossip::In::Leave));
             // The goodbye leaves with the next frames; the answer to the caller too.

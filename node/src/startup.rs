@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tiers::{Identity, Records};
 
 mod compose;
-mod duplicate;
+pub(crate) mod duplicate;
 mod example;
 mod peer;
 mod reconnect;

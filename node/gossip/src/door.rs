@@ -79,6 +79,8 @@ pub enum In {
     },
     /// The wall clock, a few times a minute; only certificates look at it.
     WallClock(UnixTime),
+    /// Before leaving for good: withdraw the own addresses, so that nobody looks for this node.
+    Withdraw,
     /// Say goodbye; the machine does nothing after it.
     Leave,
 }

@@ -25,7 +25,11 @@ impl Gossip {
         let level = self.config.level;
         let least = self.living_neighbours().map(|member| member.version.unwrap_or(level)).min();
         // A node that is cut off cannot know what the others speak.
-        let cut_off = || self.neighbours().any(|member| member.state == MemberState::Dead);
+        let cut_off = || {
+            self.neighbours().any(|member| {
+                member.state == MemberState::Dead && !member.contact.cluster.is_empty()
+            })
+        };
         let least = least.unwrap_or_else(|| if cut_off() { level } else { self.config.version });
         if least <= level {
             self.agreed_since = None;

@@ -274,6 +274,7 @@ impl Gossip {
                 self.diverged(now, (origin, incarnation), seq, &buckets);
             }
             In::WallClock(wall) => self.wall_clock(now, wall, out),
+            In::Withdraw => self.withdraw(out),
             In::Leave => {
                 self.flush(out);
                 self.leave(out);

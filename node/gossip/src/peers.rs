@@ -236,8 +236,16 @@ impl Gossip {
         }
     }
 
-    pub(crate) fn leave(&mut self, out: &mut Vec<Out>) {
-        let frame = Direct::Goodbye { incarnation: self.own.incarnation() };
+    pub(crate) fn withdraw(&mut self, out: &mut Vec<Out>) {
+        self.config.contact.cluster.clear();
+        self.tell_all(&Direct::Hello(Box::new(self.hello())), out);
+    }
+
+    pub(crate) fn leave(&self, out: &mut Vec<Out>) {
+        self.tell_all(&Direct::Goodbye { incarnation: self.own.incarnation() }, out);
+    }
+
+    fn tell_all(&self, frame: &Direct, out: &mut Vec<Out>) {
         for (node, _) in self.members.iter().filter(|(_, member)| member.line.up) {
             out.push(Out::Direct { to: *node, frame: frame.clone() });
         }

@@ -287,6 +287,7 @@ pub(super) async fn run(
         views: RwLock::new(BTreeMap::new()),
         level: home.level.into(),
         reach: RwLock::default(),
+        rejoins: Mutex::default(),
         transfer,
         admin_key: admin_key(&home.config.node.data_dir)?,
         draining: false.into(),
@@ -377,7 +378,7 @@ async fn until_stopped(node: &Arc<Node>, signals: std::io::Result<[Signal; 2]>) 
         () = node.stop.cancelled() => return,
     }
     tracing::info!("stopping");
-    node.begin_leave();
+    node.begin_leave(false);
     node.stop.cancelled().await;
 }
 

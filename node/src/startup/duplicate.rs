@@ -32,18 +32,27 @@ pub(super) fn check(dir: &Path, new_identity: bool) -> Result<(), Fault> {
     }
 }
 
-/// Acts on a second process with this node's identity.
-pub(super) fn found(node: &Node, theirs: Incarnation, contact: &Contact) {
-    let address = contact.cluster.join(", ");
+/// Acts on heartbeats of a second process with this node's identity.
+pub(super) fn heard(node: &Node, theirs: Incarnation, contact: &Contact) {
+    // From the own address they may be delayed ones of this folder's last run, so no mark is left.
+    if contact.cluster == node.contact().cluster && theirs.started_before(node.incarnation) {
+        return node.fail(Fault::new(
+            "another running process has this node's identity and address",
+            "if this data folder is a copy, join with --new-identity and another --advertise",
+        ));
+    }
+    found(node, theirs, &contact.cluster.join(", "));
+}
+
+/// Acts on a running process with this node's identity, which may be this one.
+pub(crate) fn found(node: &Node, theirs: Incarnation, address: &str) {
     if node.incarnation.started_before(theirs) {
-        return tracing::warn!(%address, "a copy of this node's data folder was started; it will stop");
+        tracing::warn!(%address, "a copy of this node's data folder was started; it will stop");
+    } else if theirs != node.incarnation {
+        let marker = node.config.node.data_dir.join(MARKER);
+        if let Err(error) = std::fs::write(&marker, address) {
+            tracing::warn!(%error, "the data folder could not be marked as a copy");
+        }
+        node.fail(fault(&marker, address));
     }
-    let marker = node.config.node.data_dir.join(MARKER);
-    // At the own address it may be the last run of this folder, whose heartbeats were delayed.
-    if contact.cluster != node.contact().cluster
-        && let Err(error) = std::fs::write(&marker, &address)
-    {
-        tracing::warn!(%error, "the data folder could not be marked as a copy");
-    }
-    node.fail(fault(&marker, &address));
 }

@@ -11,6 +11,7 @@ use futures::{StreamExt, stream};
 use protocol::event::{Contact, MemberState};
 use protocol::id::NodeId;
 use protocol::sign::Keypair;
+use protocol::time::Span;
 use protocol::wire::join::Credentials;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,6 +27,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Between searches while the same members are missing.
 const SEARCH_EVERY: Duration = Duration::from_secs(8);
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Time for gossip to connect after certificates were exchanged.
+const CONNECT_WITHIN: Duration = Duration::from_secs(6);
+/// A member that showed its certificate within this time is still trying to connect.
+const STILL_TRYING: Span = Span::secs(30);
 const ATTEMPTS_AT_ONCE: usize = 32;
 /// A member is given up so many seconds after its certificate expired.
 const GIVE_UP_AFTER: u64 = 90 * 24 * 3600;
@@ -41,24 +46,30 @@ pub(super) struct Search {
 impl Search {
     /// Runs until the node stops.
     pub(super) async fn run(self) {
+        // A copy of this node's folder and configuration finds the original there.
+        self.attempt_all(self.node.config.cluster.advertise.clone()).await;
         // Unlike the roster, this keeps members whose certificates expire.
         let mut known = BTreeMap::new();
-        let mut searched = (Vec::new(), Instant::now());
+        let mut searched = (None, Instant::now());
         while !self.node.is_draining() {
             known.extend(
                 self.node.roster.all().into_iter().map(|member| (member.cert.node, member)),
             );
-            let oldest = Clock::unix().0.saturating_sub(GIVE_UP_AFTER);
-            known.retain(|id, member| *id != self.node.id && member.cert.expires.0 > oldest);
+            known.remove(&self.node.id);
+            // Not while alone: the own clock may be what is wrong.
+            if known.keys().any(|id| self.node.is_alive(id)) {
+                let oldest = Clock::unix().0.saturating_sub(GIVE_UP_AFTER);
+                known.retain(|_, member| member.cert.expires.0 > oldest);
+            }
             sleep(LOOK_EVERY).await;
             let missing = || known.keys().copied().filter(|id| self.is_missing(id)).collect();
             let before: Vec<NodeId> = missing();
-            if before == searched.0 && searched.1.elapsed() < SEARCH_EVERY {
+            if Some(&before) == searched.0.as_ref() && searched.1.elapsed() < SEARCH_EVERY {
                 continue;
             }
             let reach = self.search(&known).await;
             if before == missing() {
-                searched = (before, Instant::now());
+                searched = (Some(before), Instant::now());
                 self.report(reach);
             }
         }
@@ -97,10 +108,12 @@ impl Search {
         }
         let finding = match addresses.is_empty() {
             true => {
+                let rejoins = self.node.rejoins.lock().unwrap_or_else(PoisonError::into_inner);
+                rejoins.get(&id).filter(|at| self.node.clock.now().since(**at) < STILL_TRYING)?;
                 let own = self.node.contact().cluster.join(", ");
-                format!("it has never connected; it must be able to reach {own} over TCP")
+                format!("it is trying to connect, and must be able to reach {own} over TCP")
             }
-            false => self.attempt_all(addresses).await,
+            false => self.attempt_all(addresses).await?,
         };
         let left = self.node.state_of(&id) == Some(MemberState::Left);
         let missed = !left && (nobody || Clock::unix() <= member.cert.expires);
@@ -131,55 +144,67 @@ impl Search {
             known.values().flat_map(|member| &member.contact.cluster).chain(&own).collect();
         addresses.retain(|address| !tried.contains(&address.to_string()));
         addresses.first()?;
-        Some(format!("cannot reach the peer given to join: {}", self.attempt_all(addresses).await))
+        Some(format!("cannot reach the peer given to join: {}", self.attempt_all(addresses).await?))
     }
 
-    async fn attempt_all(&self, addresses: Vec<SocketAddr>) -> String {
-        let attempt = async |address| format!("at {address}, {}", self.attempt(address).await);
-        futures::future::join_all(addresses.into_iter().map(attempt)).await.join("; ")
+    async fn attempt_all(&self, addresses: Vec<SocketAddr>) -> Option<String> {
+        let attempt =
+            async |address| Some(format!("at {address}, {}", self.attempt(address).await?));
+        let findings = futures::future::join_all(addresses.into_iter().map(attempt)).await;
+        Some(findings.into_iter().collect::<Option<Vec<_>>>()?.join("; "))
     }
 
-    /// Exchanges certificates with the node at `address`, and says what stands in the way.
-    async fn attempt(&self, address: SocketAddr) -> String {
+    /// Exchanges certificates with the node at `address`. Says what stands in the way, unless that
+    /// node is connected in the end.
+    async fn attempt(&self, address: SocketAddr) -> Option<String> {
         let membership = self.node.membership();
-        let ours = &membership.cert;
+        let (hello, ours) = (self.node.hello(&membership), &membership.cert);
         let (tcp, rejoined) = tokio::join!(
             timeout(ANSWER_WITHIN, TcpStream::connect(address)),
-            transfer::rejoin(address, &self.keypair, ours, &membership.issuer, ANSWER_WITHIN),
+            transfer::rejoin(address, &self.keypair, &hello, &membership.issuer, ANSWER_WITHIN),
         );
+        let open = matches!(tcp, Ok(Ok(_)));
         let tcp = match tcp {
             Ok(Ok(_)) => format!("TCP port {} is open", address.port()),
             Ok(Err(error)) => format!("TCP port {} fails ({})", address.port(), error.kind()),
             Err(_) => format!("TCP port {} does not answer", address.port()),
         };
-        let Credentials { cert, now: their_clock } = match rejoined {
+        let Credentials { cert, incarnation, now: their_clock } = match rejoined {
             Ok(theirs) => theirs,
             Err(JoinError::Unreachable { .. }) => {
-                return format!("{tcp} and no member answers on {}", transfer_ports(address));
+                return Some(format!("{tcp} and no member answers on {}", transfer_ports(address)));
             }
-            Err(_) => return format!("{tcp} and the node there is busy or of another cluster"),
+            Err(_) => {
+                return Some(format!("{tcp} and the node there is busy or of another cluster"));
+            }
         };
+        let member = cert.node;
+        if member == self.node.id {
+            super::duplicate::found(&self.node, incarnation, &address.to_string());
+            return Some("this node's own identity answers".into());
+        }
         let now = Clock::unix();
         if ours.expires < their_clock || cert.expires < now {
             if now.0.abs_diff(their_clock.0) > 3600 {
-                return format!(
+                return Some(format!(
                     "its clock and this machine's are {} apart; correct them",
                     now.apart(their_clock)
-                );
+                ));
             }
             let which = if ours.expires < their_clock { "this" } else { "that" };
-            return format!(
+            return Some(format!(
                 "the certificate of {which} node has expired; join it again with a new token"
-            );
+            ));
         }
-        let finding = format!(
-            "member {} answers on {}, and {tcp}",
-            cert.node.short(),
-            transfer_ports(address)
-        );
         let contact = Contact { cluster: vec![address.to_string()], ..Contact::default() };
         self.node.board.send(Input::Gossip(gossip::In::Known { cert, contact }));
-        finding
+        let since = Instant::now();
+        while open && !self.node.is_alive(&member) && since.elapsed() < CONNECT_WITHIN {
+            sleep(LOOK_EVERY).await;
+        }
+        let finding =
+            format!("member {} answers on {}, and {tcp}", member.short(), transfer_ports(address));
+        (!self.node.is_alive(&member)).then_some(finding)
     }
 
     /// Logs what is new.

@@ -6,9 +6,8 @@ use kernels::SlotReader;
 use protocol::block::SignedDigest;
 use protocol::card::BlobDigest;
 use protocol::id::NodeId;
-use protocol::trust::MemberCert;
 use protocol::wire::blocks::BlocksRequest;
-use protocol::wire::join::{JoinAnswer, JoinRequest};
+use protocol::wire::join::{Credentials, JoinAnswer, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use std::any::Any;
 use std::net::SocketAddr;
@@ -31,7 +30,7 @@ pub trait Host: Send + Sync + 'static {
     ) -> BoxFuture<'_, JoinAnswer>;
 
     /// A node has shown a certificate of this cluster for its own key. It may have expired.
-    fn rejoin(&self, _cert: MemberCert) {}
+    fn rejoin(&self, _theirs: Credentials, _from: SocketAddr) {}
 
     /// A member placed a request here. The stream ends when all senders of `answers` are dropped;
     /// it is cut when the future ends in a panic. When the peer goes away or cancels, the future

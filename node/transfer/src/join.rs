@@ -16,13 +16,13 @@ use crate::quic;
 use crate::sockets::Sockets;
 use crate::stream::Stream;
 use crate::tcp::{self, session::Cut};
-use crate::tls::{Identity, Rule, SERVER_NAME};
+use crate::tls::{Identity, Rule, SERVER_NAME, peer_of};
 use futures::stream;
 use protocol::hash::HASH_VERSION;
 use protocol::id::NodeId;
 use protocol::sign::Keypair;
-use protocol::trust::{JoinRole, JoinToken, MemberCert, cluster_of};
-use protocol::wire::handshake::VERSION_MIN;
+use protocol::trust::{JoinRole, JoinToken, cluster_of};
+use protocol::wire::handshake::{Hello, VERSION_MIN};
 use protocol::wire::join::{
     ANSWER_MAX, Admission, Credentials, EXPORTER_LABEL, JoinAnswer, JoinRefusal, JoinRequest,
 };
@@ -39,6 +39,10 @@ pub(crate) fn exporter(connection: &Connection) -> Result<[u8; 32], String> {
         .export_keying_material(&mut bytes, EXPORTER_LABEL, b"")
         .map_err(|_| "the TLS session has no exporter".to_owned())?;
     Ok(bytes)
+}
+
+pub(crate) fn credentials(hello: &Hello) -> Credentials {
+    Credentials { cert: hello.cert.clone(), incarnation: hello.incarnation, now: unix_now() }
 }
 
 /// A joiner gives up on an address after this.
@@ -89,7 +93,8 @@ pub async fn join_over(
         proof: token.prove(JoinRole::Joiner, exporter),
         node: keypair.node(),
     };
-    let (answer, exporter) = exchange(sockets, addr, Alpn::Join, keypair, within, request).await?;
+    let (answer, Line { exporter, .. }) =
+        exchange(sockets, addr, Alpn::Join, keypair, within, request).await?;
     match answer {
         JoinAnswer::Refused(refusal) => Err(refusal.into()),
         JoinAnswer::Admitted(admission) => believe(addr, token, keypair, &exporter, *admission),
@@ -101,22 +106,22 @@ pub async fn join_over(
 pub async fn rejoin(
     addr: SocketAddr,
     keypair: &Keypair,
-    cert: &MemberCert,
+    hello: &Hello,
     issuer: &NodeId,
     within: Duration,
 ) -> Result<Credentials, JoinError> {
     let sockets = Sockets::client(addr)
         .map_err(|e| JoinError::Unreachable { addr, reason: e.to_string() })?;
-    let ours = |_: &[u8; 32]| Credentials { cert: cert.clone(), now: unix_now() };
-    let (theirs, _): (Credentials, _) =
+    let ours = |_: &[u8; 32]| credentials(hello);
+    let (theirs, line): (Credentials, _) =
         exchange(&sockets, addr, Alpn::Rejoin, keypair, within, ours).await?;
-    match theirs.cert.is_genuine(issuer, cert.cluster) {
+    match Some(theirs.cert.node) == line.peer && theirs.cert.is_genuine(issuer, hello.cluster) {
         true => Ok(theirs),
-        false => Err(JoinError::FakeMember { addr, what: "the certificate's signature" }),
+        false => Err(JoinError::FakeMember { addr, what: "its certificate" }),
     }
 }
 
-/// One request and its answer on a connection of their own; also returns the session's exporter.
+/// One request and its answer on a connection of their own, which is closed afterwards.
 async fn exchange<R: Serialize, A: DeserializeOwned>(
     sockets: &Sockets,
     addr: SocketAddr,
@@ -124,7 +129,7 @@ async fn exchange<R: Serialize, A: DeserializeOwned>(
     keypair: &Keypair,
     within: Duration,
     request: impl FnOnce(&[u8; 32]) -> R,
-) -> Result<(A, [u8; 32]), JoinError> {
+) -> Result<(A, Line), JoinError> {
     let identity = Identity::new(keypair).map_err(JoinError::Identity)?;
     let unreachable = |reason: String| JoinError::Unreachable { addr, reason };
     let mut config = EndpointConfig::default();
@@ -138,7 +143,7 @@ async fn exchange<R: Serialize, A: DeserializeOwned>(
             connect(&endpoint, &identity, sockets, addr, alpn, within, &mut told).await?;
         let request = request(&line.exporter);
         let answer = ask(&mut line, addr, &request).await?;
-        Ok((answer, line.exporter))
+        Ok((answer, line))
     };
     let outcome = tokio::time::timeout(within, asking).await;
     endpoint.close(CLOSE_DOWN, b"");
@@ -149,6 +154,8 @@ async fn exchange<R: Serialize, A: DeserializeOwned>(
 struct Line {
     stream: Stream,
     exporter: [u8; 32],
+    /// The key at the other end.
+    peer: Option<NodeId>,
     /// Over QUIC: knows why it was closed.
     connection: Option<Connection>,
 }
@@ -184,11 +191,16 @@ async fn connect(
             let broken = |reason: String| JoinError::Broken { addr, reason };
             let exporter = exporter(&connection).map_err(broken)?;
             let halves = connection.open_bi().await.map_err(|e| broken(e.to_string()))?;
-            Ok(Line { stream: Stream::from(halves), exporter, connection: Some(connection) })
+            Ok(Line {
+                stream: Stream::from(halves),
+                exporter,
+                peer: peer_of(&connection),
+                connection: Some(connection),
+            })
         }
         Ok(Won::Tls(opened)) => {
-            let exporter = opened.exporter;
-            Ok(Line { stream: opened.split(&Cut::never()), exporter, connection: None })
+            let (exporter, peer) = (opened.exporter, Some(opened.peer));
+            Ok(Line { stream: opened.split(&Cut::never()), exporter, peer, connection: None })
         }
         Err(reasons) => Err(JoinError::Unreachable { addr, reason: reasons.join("; ") }),
     }

@@ -3,8 +3,7 @@
 use crate::accept::{CLOSE_BUSY, CLOSE_DOWN, CLOSE_MALFORMED};
 use crate::alpn::Alpn;
 use crate::frame::{self, FrameError, FrameReader};
-use crate::hello::unix_now;
-use crate::join::exporter;
+use crate::join::{credentials, exporter};
 use crate::stream::{Receiver, Stream};
 use crate::transfer::Inner;
 use protocol::id::NodeId;
@@ -97,15 +96,13 @@ async fn answer(
                 decode(&bytes).ok().filter(|request: &JoinRequest| request.node == peer)?;
             frame::write(send, &inner.host.join(request, exporter, from).await).await.ok()?;
         } else {
-            let Credentials { cert, .. } = decode(&bytes).ok()?;
-            let ours = inner.hello();
+            let theirs: Credentials = decode(&bytes).ok()?;
+            let (ours, cert) = (inner.hello(), &theirs.cert);
             if cert.node != peer || !cert.is_genuine(&inner.issuer, ours.cluster) {
                 return None;
             }
-            inner.host.rejoin(cert);
-            frame::write(send, &Credentials { cert: ours.cert.clone(), now: unix_now() })
-                .await
-                .ok()?;
+            inner.host.rejoin(theirs, from);
+            frame::write(send, &credentials(&ours)).await.ok()?;
         }
         send.finish().await;
         send.arrived().await;

@@ -4,7 +4,7 @@
 //! secret over the TLS exporter, so that neither a relay nor a fake member learns anything.
 
 use crate::event::Contact;
-use crate::id::NodeId;
+use crate::id::{Incarnation, NodeId};
 use crate::trust::{MemberCert, TokenFields, UnixTime};
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,8 @@ pub const EXPORTER_LABEL: &[u8] = b"dynamo-node join 1";
 pub struct Credentials {
     /// For the key of the sender's TLS session.
     pub cert: MemberCert,
+    /// Tells a node that dialled itself from one that found a copy of itself.
+    pub incarnation: Incarnation,
     /// The sender's clock, which decides whether the receiver's certificate has expired.
     pub now: UnixTime,
 }

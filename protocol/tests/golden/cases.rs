@@ -95,7 +95,11 @@ fn join() -> Vec<Case> {
     let mut cases = vec![value("join-request", request)];
     cases.push(value(
         "rejoin-credentials",
-        Credentials { cert: cert(bob()), now: UnixTime(1_790_000_000) },
+        Credentials {
+            cert: cert(bob()),
+            incarnation: hello().incarnation,
+            now: UnixTime(1_790_000_000),
+        },
     ));
     cases.extend(numbered(
         "join-answer",

@@ -48,6 +48,11 @@ async fn a_clock_that_is_ahead_is_named_as_the_cause() {
     set_day(&bench, 8);
     let _b = b.run("start").await;
     b.is_alone("its clock and this machine's are 8 days apart").await;
+    let issuer = machine(&bench, "issuer").unwrap();
+    drop(issuer.run(&a.join()).await);
+    set_day(&bench, 400);
+    let _issuer = issuer.run("start").await;
+    issuer.is_alone("400 days apart").await;
 }
 
 #[tokio::test]

@@ -154,3 +154,41 @@ async fn a_member_that_a_restored_backup_does_not_know_gets_back_in() {
     let _a = a.run("start").await;
     b.meets(&a).await;
 }
+
+#[tokio::test]
+async fn a_copy_that_joins_or_advertises_the_original_needs_no_third_member_to_stop() {
+    let bench = Bench::new();
+    let a = Machine::new(&bench, "a");
+    drop(a.run("start").await);
+    let copies = [("b", a.join()), ("c", format!("start --advertise {}", a.address()))];
+    for (name, _) in &copies {
+        copy_folder(&bench.path("a"), &bench.path(name));
+    }
+    let mut original = a.run(&copies[1].1).await;
+    for (name, command) in copies {
+        let copy = Machine::new(&bench, name);
+        assert_eq!(copy.spawn(&command).ended(PATIENCE).code, Some(1));
+        copy.spawn(&command).ended(PATIENCE).refused_with(1, &["has this node's identity"]);
+    }
+    assert!(!original.has_ended());
+}
+
+#[tokio::test]
+async fn a_member_that_left_is_not_missed_after_a_restart() {
+    let bench = Bench::new();
+    let [a, left, killed] = ["a", "left", "killed"].map(|name| Machine::new(&bench, name));
+    let running = (a.run("start").await, killed.run(&a.join()).await);
+    let leaving = left.run(&a.join()).await;
+    a.meets(&left).await;
+    a.meets(&killed).await;
+    bench.run(&format!("leave --node {}", left.url()));
+    leaving.ended(PATIENCE);
+    drop(running);
+    let _a = a.run("start").await;
+    a.is_alone(&killed.address()).await;
+    let warnings = a.get("/admin/v1/status").await.unwrap()["warnings"].to_string();
+    assert_eq!(warnings.matches("cannot reach member").count(), 1, "{warnings}");
+    let _back = left.run("start").await;
+    eventually("it is back", async || a.get("/health").await?["alone"].is_null().then_some(()))
+        .await;
+}

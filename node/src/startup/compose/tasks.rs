@@ -135,7 +135,8 @@ async fn follow_news(
             News::Disallow(member) => node.roster.expel(&member),
             News::Member(view) => {
                 let member = view.node;
-                if view.state == MemberState::Alive && node.roster.locate(&member, &view.contact) {
+                let heard = matches!(view.state, MemberState::Alive | MemberState::Left);
+                if heard && node.roster.locate(&member, &view.contact) {
                     let _ = rim.send(rim::Command::Contact(member, view.contact.clone())).await;
                     remember(&node, &member).await;
                 }
@@ -158,7 +159,7 @@ async fn follow_news(
                     keep_path(&node, member, before, now);
                 }
             }
-            News::Twin(theirs, contact) => duplicate::found(&node, theirs, &contact),
+            News::Twin(theirs, contact) => duplicate::heard(&node, theirs, &contact),
             News::Renewed(cert) => on_disk(&node, move |node| keep_cert(node, *cert)).await,
             News::Level(level) => on_disk(&node, move |node| keep_level(node, level)).await,
             News::JumpPast(counter) => jump_past(&node, counter),

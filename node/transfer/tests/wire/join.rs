@@ -5,7 +5,7 @@ use crate::world::{Cluster, PATIENCE, answer_join, now};
 use protocol::hash::HASH_VERSION;
 use protocol::sign::Keypair;
 use protocol::trust::{JoinRole, JoinToken, MemberCert, UnixTime};
-use protocol::wire::handshake::VERSION;
+use protocol::wire::handshake::{Hello, VERSION};
 use protocol::wire::join::{
     Admission, EXPORTER_LABEL, JoinAnswer, JoinRefusal, JoinRequest, REQUEST_MAX,
 };
@@ -234,11 +234,24 @@ async fn a_rejoin_needs_this_clusters_certificate_for_the_own_key() {
     let cluster = Cluster::new(1);
     let member = cluster.node(2);
     let rejoin = async |cert: MemberCert| {
-        transfer::rejoin(member.addr, &stranger(), &cert, &cluster.issuing.node(), PATIENCE).await
+        let hello = Hello { cert, ..cluster.hello(stranger().node()) };
+        transfer::rejoin(member.addr, &stranger(), &hello, &cluster.issuing.node(), PATIENCE).await
     };
     assert_eq!(rejoin(cluster.cert(stranger().node())).await.unwrap().cert.node, member.id);
     let forged = MemberCert::issue(&stranger(), cluster.id(), stranger().node(), vec![], now());
     for cert in [forged, cluster.cert(member.id), Cluster::new(9).cert(stranger().node())] {
         assert!(matches!(rejoin(cert).await, Err(JoinError::Broken { .. })));
     }
+}
+
+/// Otherwise anyone could stop a node by sending its own certificate back.
+#[tokio::test]
+async fn a_rejoin_does_not_believe_a_certificate_for_another_key() {
+    let cluster = Cluster::new(1);
+    let hello = cluster.hello(stranger().node());
+    let mirror =
+        cluster.node_with(transfer::TransferConfig { hello: hello.clone(), ..cluster.config(2) });
+    let answer =
+        transfer::rejoin(mirror.addr, &stranger(), &hello, &cluster.issuing.node(), PATIENCE).await;
+    assert!(matches!(answer, Err(JoinError::FakeMember { .. })));
 }
