@@ -2,6 +2,7 @@
 
 use crate::kit::{PATIENCE, binary, eventually};
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -190,15 +191,14 @@ pub(crate) fn free_ports() -> String {
     format!("--http 127.0.0.1:{http} --listen 127.0.0.1:{cluster}")
 }
 
-/// A port free for TCP, and one free for both TCP and UDP.
+/// A free HTTP port and a free cluster port. They are below the range that the system assigns, so no
+/// connection takes them while a node is down.
 pub(crate) fn ports() -> (u16, u16) {
-    let http = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let tcp = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     loop {
-        let cluster = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = cluster.local_addr().unwrap().port();
-        let next = port.checked_add(1).map(|next| TcpListener::bind((Ipv4Addr::LOCALHOST, next)));
-        if UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok() && next.is_some_and(|n| n.is_ok()) {
-            return (http.local_addr().unwrap().port(), port);
+        let port = 10_000 + (RandomState::new().hash_one(()) % 7000) as u16 * 3;
+        if (port..port + 3).all(tcp) && UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+            return (port + 2, port);
         }
     }
 }

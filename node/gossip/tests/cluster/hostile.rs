@@ -66,6 +66,8 @@ fn a_lone_accuser_harms_nobody_and_is_contradicted() {
 #[test]
 fn who_is_suspected_answers_at_once_and_not_without_end() {
     let (mut bench, _) = bench();
+    // New streams carry every heartbeat for a while.
+    bench.now += Span::secs(3);
     let mine = Suspicion { subject: keypair(0).node(), incarnation: life(3), beat: 0 };
     let published = |out: &[Out]| out.iter().filter(|o| matches!(o, Out::Publish(_))).count();
     let out = bench.direct(1, Direct::Suspects(vec![mine]));

@@ -24,10 +24,10 @@ fn few_entries_are_stale_while_all_change() {
     let mut world = settled(5, 8);
     (world.topic_loss, world.direct_loss) = (1, 1);
     let mut stale = 0.0;
-    for _ in 0..20 {
+    for _ in 0..100 {
         // Looked at while the changes of the last 30 ms are on their way.
         changes(&mut world, Span::millis(30), 10);
-        stale += stale_share(&world, 1) / 20.0;
+        stale += stale_share(&world, 1) / 100.0;
     }
     assert!(stale > 0.0 && stale < 0.02, "{stale}");
 }
