@@ -14,7 +14,7 @@ pub struct Config {
     pub keypair: Keypair,
     /// The node's life, named in those digests.
     pub incarnation: Incarnation,
-    /// The resident engines; each slot of each pool holds one block.
+    /// The engines; each slot of each pool holds one block.
     pub engines: Vec<EngineSpec>,
     /// Slots of the DRAM pool; 0 turns it off, and fetching with it.
     pub dram_slots: u32,

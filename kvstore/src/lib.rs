@@ -18,6 +18,7 @@ mod config;
 mod disk;
 mod durable;
 mod flight;
+mod guest;
 mod inbound;
 mod lease;
 mod messages;

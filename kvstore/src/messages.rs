@@ -68,6 +68,14 @@ pub enum In {
     Engine(EngineId, EngineEvent),
     /// An engine runs again after it died, with an empty pool.
     EngineUp(EngineId),
+    /// An engine that manages its own KV cache has computed a prompt. It is taken to hold the
+    /// blocks until later prompts have filled its pool.
+    Computed {
+        /// Which.
+        engine: EngineId,
+        /// Names of all full granules of the prompt.
+        prefix: Arc<Vec<PrefixHash>>,
+    },
     /// One block of a fetch is decided: its slot will not be written any more.
     Fetched {
         /// The fetch.

@@ -216,6 +216,7 @@ impl Machine for Store {
             In::Submitted(lease) => self.submitted(lease, outbox),
             In::Engine(engine, event) => self.engine_event(now, engine, event, outbox),
             In::EngineUp(engine) => self.engine_up(engine),
+            In::Computed { engine, prefix } => self.computed(engine, &prefix, outbox),
             In::Fetched { op, index, result } => self.fetched(op, index, result, outbox),
             In::FetchEnded { op } => self.fetch_ended(op, outbox),
             In::Released(lease) => self.release(lease, outbox),

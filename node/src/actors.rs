@@ -1,6 +1,6 @@
-//! The actors of a node: one shell serves every pure machine; engines and the transfer agent have
-//! shells that pass their answers on to the block manager, and so has the NVMe tier; a thread writes
-//! replicated records.
+//! The actors of a node: one shell serves every pure machine; engines have supervisors; the
+//! transfer agent and the NVMe tier have shells that pass their answers on to the block manager; a
+//! thread writes replicated records.
 
 pub(crate) mod disk;
 pub(crate) mod engine;

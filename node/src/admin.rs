@@ -1,4 +1,4 @@
-//! `/admin/v1`: status, token, ticket, explain, leave; for loopback callers or with the admin key.
+//! `/admin/v1`: status, token, ticket, explain, drain, leave; for loopback callers or with the admin key.
 
 use crate::files;
 use crate::http::access::is_local_program;
@@ -21,6 +21,7 @@ pub(crate) fn router(node: Arc<Node>) -> Router {
         .route("/admin/v1/ticket", get(ticket))
         .route("/admin/v1/token", post(token))
         .route("/admin/v1/route/explain", post(explain))
+        .route("/admin/v1/drain", post(drain).delete(cancel_drain))
         .route("/admin/v1/leave", post(leave))
         .route_layer(DefaultBodyLimit::disable())
         .route_layer(axum::middleware::from_fn_with_state(node.clone(), read_body))
@@ -101,6 +102,18 @@ async fn explain(State(node): State<Arc<Node>>, Json(body): Json<Value>) -> Resp
     match node.explain(body).await {
         Ok(explanation) => Json(explanation).into_response(),
         Err(message) => problem(StatusCode::BAD_REQUEST, message),
+    }
+}
+
+async fn drain(State(node): State<Arc<Node>>) -> Json<Value> {
+    node.set_draining(true).await;
+    Json(json!({ "draining": true }))
+}
+
+async fn cancel_drain(State(node): State<Arc<Node>>) -> Response {
+    match node.set_draining(false).await {
+        true => Json(json!({ "draining": false })).into_response(),
+        false => problem(StatusCode::CONFLICT, "this node is stopping; start it again afterwards"),
     }
 }
 

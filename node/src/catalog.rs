@@ -18,6 +18,7 @@ use protocol::card::{BlobDigest, ModelCard};
 use protocol::event::{EngineReport, MemberState, MemberView};
 use protocol::hash::RoutingNamespace;
 use protocol::id::NodeId;
+use router::listing;
 use shelf::Shelf;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -34,11 +35,6 @@ const HEARING: Duration = Duration::from_secs(5);
 /// come again, as its nodes may be restarting.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 
-/// Digest of a namespace, equal on nodes whose prefix names agree.
-pub(crate) fn routing_id(routing: &RoutingNamespace) -> [u8; 32] {
-    *blake3::hash(&protocol::wire::encode(routing).unwrap_or_default()).as_bytes()
-}
-
 /// A model, ready to take requests for.
 #[derive(Clone)]
 struct Ready {
@@ -47,7 +43,7 @@ struct Ready {
     processor: Arc<Processor>,
     format: Format,
     routing: RoutingNamespace,
-    /// [`routing_id`] of it.
+    /// Its digest.
     id: [u8; 32],
     /// Seconds since the Unix epoch.
     created: u64,
@@ -62,7 +58,7 @@ impl Ready {
             format: card.format.parse().unwrap_or_else(|_| Format::of(&processor)),
             processor,
             routing: card.routing.clone(),
-            id: routing_id(&card.routing),
+            id: card.routing.id(),
             created,
         }
     }
@@ -278,31 +274,32 @@ impl Catalog {
             known.context = *longest;
         }
         learnt.retain(|_, known| now.duration_since(known.offered) < FORGOTTEN_AFTER);
-        // Of two models with one name the one with more engines is listed.
-        let count = |card| engines.get(card).copied().unwrap_or_default();
-        let mut offered: Vec<(usize, &Ready)> =
-            learnt.iter().map(|(card, known)| (count(card), &known.ready)).collect();
-        offered.sort_by(|(a, ready), (b, other)| b.cmp(a).then(ready.id.cmp(&other.id)));
-        let mut list: Vec<Ready> = self.own.iter().map(|own| own.ready.clone()).collect();
-        for (engines, ready) in offered {
-            match list.iter_mut().find(|listed| listed.name == ready.name) {
-                None => list.push(ready.clone()),
-                Some(same) if same.id == ready.id => {
-                    let new = ready.aliases.iter().filter(|a| !same.aliases.contains(a));
-                    same.aliases.extend(new.cloned().collect::<Vec<_>>());
+        let own = self.own.iter().map(|own| (own.card, &own.ready, true));
+        let others = learnt.iter().map(|(card, known)| (*card, &known.ready, false));
+        let (known, offers): (Vec<&Ready>, Vec<_>) = own
+            .chain(others)
+            .map(|(card, ready, own)| {
+                let engines = engines.get(&card).copied().unwrap_or_default();
+                (ready, listing::Offer { name: &ready.name, routing: ready.id, engines, own })
+            })
+            .unzip();
+        let chosen = listing::list(&offers);
+        for hidden in chosen.hidden {
+            tracing::warn!(
+                model = known[hidden].name,
+                "nodes serve different models under this name; one of them is not listed here"
+            );
+        }
+        let with_all_aliases = |same: &Vec<usize>| {
+            let mut ready = known[same[0]].clone();
+            for alias in same.iter().flat_map(|at| &known[*at].aliases) {
+                if !ready.aliases.contains(alias) {
+                    ready.aliases.push(alias.clone());
                 }
-                Some(_) if engines == 0 => {}
-                Some(_) => tracing::warn!(
-                    model = ready.name,
-                    "nodes serve different models under this name; one of them is not listed here"
-                ),
             }
-        }
-        // This node's own model comes first, the others in the order of their names.
-        let own = usize::from(self.own.is_some()).min(list.len());
-        if let Some(others) = list.get_mut(own..) {
-            others.sort_by(|a, b| a.name.cmp(&b.name));
-        }
+            ready
+        };
+        let list: Vec<Ready> = chosen.listed.iter().map(with_all_aliases).collect();
         let context = |ready: &Ready| {
             let own = self.own.as_ref().filter(|own| own.ready.id == ready.id);
             let own = own.map_or(0, |own| own.context);

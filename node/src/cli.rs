@@ -57,7 +57,10 @@ pub(crate) enum Command {
     Join(JoinArgs),
     /// Show the nodes of the cluster.
     Status(StatusArgs),
-    /// Make this node leave the cluster and stop.
+    /// Move a node's work to the others and wait until it has none. It keeps running and lending its
+    /// cache until it is stopped.
+    Drain(DrainArgs),
+    /// Make a node drain, leave the cluster and stop.
     Leave(ClientArgs),
     /// Print a ticket: addresses, cluster and issuer, nothing secret.
     Ticket(ClientArgs),
@@ -190,6 +193,17 @@ pub(crate) struct StatusArgs {
     /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// Options of `drain`.
+#[derive(Args, Debug)]
+pub(crate) struct DrainArgs {
+    /// Which node to drain.
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+    /// Let the node take work again.
+    #[arg(long)]
+    pub(crate) cancel: bool,
 }
 
 /// Options of `token`.

@@ -1,10 +1,11 @@
 //! The verbs that ask a running node over HTTP.
 
 use crate::address;
-use crate::cli::{ClientArgs, StatusArgs, TokenArgs, WhyMissArgs};
+use crate::cli::{ClientArgs, DrainArgs, StatusArgs, TokenArgs, WhyMissArgs};
 use crate::fault::Fault;
 use crate::files::{self, write_secret};
 use crate::print::print;
+use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
@@ -24,6 +25,15 @@ fn read_key(file: &Path) -> Result<zeroize::Zeroizing<String>, Fault> {
 }
 
 async fn call(args: &ClientArgs, path: &str, body: Option<Value>) -> Result<Value, Fault> {
+    send(args, if body.is_some() { Method::POST } else { Method::GET }, path, body).await
+}
+
+async fn send(
+    args: &ClientArgs,
+    method: Method,
+    path: &str,
+    body: Option<Value>,
+) -> Result<Value, Fault> {
     let url = address::http_url(&args.node, path)
         .map_err(|why| Fault::new(format!("--node is not an address: {why}"), CHECK_NODE))?;
     let node = url.origin().ascii_serialization();
@@ -31,10 +41,10 @@ async fn call(args: &ClientArgs, path: &str, body: Option<Value>) -> Result<Valu
         .timeout(Duration::from_secs(10))
         .build()
         .map_err(|error| Fault::new(error, CHECK_NODE))?;
-    let mut request = match &body {
-        Some(body) => client.post(url).json(body),
-        None => client.get(url),
-    };
+    let mut request = client.request(method, url);
+    if let Some(body) = &body {
+        request = request.json(body);
+    }
     if let Some(file) = &args.admin_key_file {
         request = request.bearer_auth(read_key(file)?.as_str());
     }
@@ -62,6 +72,9 @@ async fn call(args: &ClientArgs, path: &str, body: Option<Value>) -> Result<Valu
         413 => "shorten the request, or raise the limit of the node or of the proxy before it",
         401 if !admin => "give a valid API key with --api-key-file",
         403 if admin => "use --admin-key-file, or --node 127.0.0.1:PORT on the node's machine",
+        404 if path.ends_with("drain") => {
+            "upgrade the node, or check that --node names its listener"
+        }
         404 if admin => CHECK_NODE,
         _ if message.is_none() => CHECK_NODE,
         _ => "run `dynamo-node status` to check the state of the cluster",
@@ -128,6 +141,11 @@ fn overview(status: &Value) -> Vec<String> {
             ["version", "min", "level"].map(|key| cell(&status["wire"][key]));
         lines.push(format!("wire: version {version} (oldest spoken: {min}), site level {level}"));
     }
+    for engine in items(&status["engines"]).filter(|engine| !engine["last_failure"].is_null()) {
+        let [name, state, deaths, why] =
+            ["name", "state", "deaths", "last_failure"].map(|key| cell(&engine[key]));
+        lines.push(format!("engine {name} here: {state}; deaths: {deaths}; last failure: {why}"));
+    }
     lines.extend(items(&status["warnings"]).map(|warning| format!("warning: {}", cell(warning))));
     lines
 }
@@ -185,6 +203,35 @@ pub(crate) async fn token(args: &TokenArgs) -> Result<(), Fault> {
     write_secret(&args.out, answer["token"].as_str().unwrap_or_default(), false)?;
     print(format_args!("token written to {}", args.out.display()));
     Ok(())
+}
+
+/// `dynamo-node drain`
+pub(crate) async fn drain(args: &DrainArgs) -> Result<(), Fault> {
+    let method = if args.cancel { Method::DELETE } else { Method::POST };
+    send(&args.client, method, "/admin/v1/drain", None).await?;
+    if args.cancel {
+        print("serving");
+        return Ok(());
+    }
+    let mut told = Value::Null;
+    loop {
+        let left = call(&args.client, "/admin/v1/status", None).await?["drain"].take();
+        if left.is_null() {
+            return Err(Fault::new("the drain was cancelled", "run `dynamo-node drain` again"));
+        }
+        if left["running"] == 0 && left["relaying"] == 0 {
+            print("drained");
+            return Ok(());
+        }
+        if left != told {
+            eprintln!(
+                "waiting for requests: {} run here, {} entered here",
+                left["running"], left["relaying"]
+            );
+            told = left;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
 }
 
 /// `dynamo-node leave`

@@ -40,6 +40,8 @@ pub(crate) struct NodeConfig {
     pub(crate) data_dir: PathBuf,
     /// Site name.
     pub(crate) site: String,
+    /// Seconds that a node which is told to stop waits for its requests.
+    pub(crate) drain_s: u32,
 }
 
 /// `[http]`
@@ -178,7 +180,7 @@ pub(crate) struct LogConfig {
 
 impl Default for NodeConfig {
     fn default() -> Self {
-        Self { data_dir: default_data_dir(), site: "default".into() }
+        Self { data_dir: default_data_dir(), site: "default".into(), drain_s: 20 }
     }
 }
 

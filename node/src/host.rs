@@ -2,8 +2,7 @@
 
 use crate::clock::Clock;
 use crate::node::Node;
-use crate::run;
-use crate::serve::STREAM_ITEMS;
+use crate::run::Running;
 use crate::startup::duplicate;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -11,7 +10,6 @@ use protocol::card::BlobDigest;
 use protocol::hash::HASH_VERSION;
 use protocol::id::NodeId;
 use protocol::op::ReadId;
-use protocol::prompt::{Refusal, StreamItem};
 use protocol::time::Span;
 use protocol::trust::{JoinRole, JoinToken, LABEL_ISSUER, MemberCert};
 use protocol::wire::blocks::BlocksRequest;
@@ -124,32 +122,20 @@ impl transfer::Host for NodeHost {
 
     fn serve(
         &self,
-        from: NodeId,
+        version: u16,
         request: ServeRequest,
         answers: mpsc::Sender<ServeAnswer>,
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(node) = self.node() else { return };
-            tracing::debug!(peer = %from.short(), request = ?request.prompt.id, "serving a forwarded request");
-            let (sink, mut items) = mpsc::channel(STREAM_ITEMS);
-            if !request.bounced
-                && let Some(load) = node.overloaded(&request.placed)
-            {
-                let _ = answers.send(ServeAnswer::Bounced(load)).await;
-                return;
+            tracing::debug!(request = ?request.prompt.id, "serving a forwarded request");
+            if version < VERSION {
+                return crate::serve::on_behalf(&node, version, request, &answers).await;
             }
-            if let Err(refusal) = run::start(&node, &request.prompt, &request.placed, sink).await {
-                let _ = answers.send(ServeAnswer::Refused(refusal)).await;
-                return;
+            match Running::start(&node, request, true) {
+                Ok(running) => running.forward(&answers).await,
+                Err(answer) => drop(answers.send(answer).await),
             }
-            while let Some(item) = items.recv().await {
-                let last = matches!(item, StreamItem::Finished(_) | StreamItem::Failed(_));
-                if answers.send(ServeAnswer::Item(item)).await.is_err() || last {
-                    return;
-                }
-            }
-            let failed = Refusal::Failed("the engine stopped".into());
-            let _ = answers.send(ServeAnswer::Item(StreamItem::Failed(failed))).await;
         })
     }
 

@@ -6,6 +6,7 @@ mod tls;
 
 use crate::bind::Listener;
 use crate::config::HttpConfig;
+use crate::drain::Drain;
 use crate::fault::Fault;
 use crate::keys::KeyFile;
 use crate::node::Node;
@@ -112,18 +113,25 @@ impl Listeners {
         let admin = crate::admin::router(node.clone());
         match self.admin {
             Some(listener) => {
-                spawn(node, self.main, api, tls);
-                spawn(node, listener, admin.merge(guarded), None);
+                spawn(node, self.main, api, tls, node.drain.clone());
+                // It answers until the very end.
+                spawn(node, listener, admin.merge(guarded), None, Drain::default());
             }
-            None => spawn(node, self.main, api.merge(admin), tls),
+            None => spawn(node, self.main, api.merge(admin), tls, node.drain.clone()),
         }
     }
 }
 
-fn spawn(node: &Arc<Node>, listener: TcpListener, router: Router, tls: Option<TlsAcceptor>) {
+fn spawn(
+    node: &Arc<Node>,
+    listener: TcpListener,
+    router: Router,
+    tls: Option<TlsAcceptor>,
+    drain: Drain,
+) {
     let idle = Duration::from_secs(node.config.http.idle_s);
     let router = router.layer(axum::middleware::from_fn(one_host));
-    node.tasks.spawn(serving::serve(listener, router, idle, tls, node.stop.clone()));
+    node.tasks.spawn(serving::serve(listener, router, idle, tls, drain, node.stop.clone()));
 }
 
 /// A process with the same HTTP stack and nothing behind it, on a free loopback port: takes bodies and
@@ -142,7 +150,7 @@ pub(crate) async fn echo() -> Result<(), Fault> {
     let router = Router::new().fallback(take);
     crate::print::print(format!("ready http://{address}"));
     let idle = Duration::from_secs(600);
-    serving::serve(listener, router, idle, None, CancellationToken::new()).await;
+    serving::serve(listener, router, idle, None, Drain::default(), CancellationToken::new()).await;
     Ok(())
 }
 

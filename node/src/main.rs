@@ -1,7 +1,7 @@
 //! dynamo-node: one binary on every machine. This crate composes the parts and decides nothing:
 //! an `if` about placement or eviction here is a bug.
 //!
-//! Start at [`serve`] for the path of a request and at [`node`] for what a running node consists
+//! Start at [`wiring::request`] for the path of a request and at [`node`] for what a running node consists
 //! of.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)] // does I/O
 
@@ -16,6 +16,8 @@ mod client;
 mod clock;
 mod cluster;
 mod config;
+mod drain;
+mod engines;
 mod explain;
 mod fault;
 mod files;
@@ -98,6 +100,7 @@ async fn run(command: Command) -> Result<(), Fault> {
         Command::Start(args) => startup::start(&args).await,
         Command::Join(args) => startup::join(&args).await,
         Command::Status(args) => client::status(&args).await,
+        Command::Drain(args) => client::drain(&args).await,
         Command::Leave(args) => client::leave(&args).await,
         Command::Ticket(args) => client::ticket(&args).await,
         Command::Token(args) => client::token(&args).await,

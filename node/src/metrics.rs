@@ -1,5 +1,6 @@
 //! `/metrics`: the parts' plain counters in the OpenMetrics text format.
 
+use crate::engines::Engines;
 use crate::node::Node;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -9,7 +10,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use protocol::block::Tier;
 use protocol::event::MemberState;
-use protocol::prompt::PromptSources;
+use protocol::prompt::{PromptSources, StreamItem};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 use tiers::nvme::{NvmeState, NvmeStatus};
@@ -24,17 +25,31 @@ pub(crate) struct Tally {
     pub(crate) refused: AtomicU64,
     /// Tries that were placed again elsewhere.
     pub(crate) replaced: AtomicU64,
+    /// Times that a stream went on in another attempt.
+    resumed: AtomicU64,
     /// Streams that ended in failure.
     pub(crate) broken: AtomicU64,
     /// Prompt tokens of finished requests that entered here: gpu, dram, nvme, peer, computed.
     prompt: [AtomicU64; 5],
     /// Output tokens of those.
-    pub(crate) output: AtomicU64,
+    output: AtomicU64,
 }
 
 impl Tally {
-    /// Adds a finished request's prompt tokens.
-    pub(crate) fn add_prompt(&self, sources: &PromptSources) {
+    /// Counts an item of a stream that entered here.
+    pub(crate) fn item(&self, item: &StreamItem) {
+        match item {
+            StreamItem::Started(_) | StreamItem::Tokens(_) | StreamItem::Logprobs(_) => {}
+            StreamItem::Resumed(_) => Self::count(&self.resumed),
+            StreamItem::Failed(_) => Self::count(&self.broken),
+            StreamItem::Finished(finish) => {
+                self.add_prompt(&finish.prompt);
+                self.output.fetch_add(finish.output_tokens.into(), Ordering::Relaxed);
+            }
+        }
+    }
+
+    fn add_prompt(&self, sources: &PromptSources) {
         let parts = [sources.gpu, sources.dram, sources.nvme, sources.peer, sources.computed];
         for (total, part) in self.prompt.iter().zip(parts) {
             total.fetch_add(u64::from(part), Ordering::Relaxed);
@@ -111,6 +126,8 @@ fn requests(registry: &mut Registry, tally: &Tally) {
         "Attempts that were retried elsewhere",
         load(&tally.replaced),
     );
+    let help = "Times that a stream went on in another attempt";
+    counter(registry, "requests_resumed", help, load(&tally.resumed));
     counter(registry, "requests_broken", "Streams that ended in failure", load(&tally.broken));
     counter(
         registry,
@@ -122,6 +139,19 @@ fn requests(registry: &mut Registry, tally: &Tally) {
     let values = names.into_iter().zip(tally.prompt.iter().map(load));
     let help = "Prompt tokens by source since start";
     totals(registry, ["input_tokens", "prompt_tokens"], help, "source", values);
+}
+
+fn engines(registry: &mut Registry, engines: &Engines) {
+    let queues: Vec<_> = engines.lives().map(|life| life.queue.stats()).collect();
+    let waiting = queues.iter().map(|queue| queue.waiting).sum();
+    gauge(registry, "queue_requests", "Requests waiting for an engine on this node", waiting);
+    let tokens = queues.iter().map(|queue| queue.waiting_tokens).sum();
+    gauge(registry, "queue_tokens", "Uncached prompt tokens of waiting requests", tokens);
+    let running = queues.iter().map(|queue| queue.running).sum();
+    gauge(registry, "running_requests", "Requests that hold a batch slot on this node", running);
+    gauge(registry, "engines_up", "Engines of this node that are up", queues.len() as u64);
+    let deaths = engines.all().iter().map(|engine| engine.deaths).sum();
+    counter(registry, "engine_deaths", "Times that an engine of this node died or hung", deaths);
 }
 
 fn members(registry: &mut Registry, node: &Node) {
@@ -284,20 +314,8 @@ pub(crate) async fn render(node: &Arc<Node>) -> String {
     requests(&mut registry, &node.tally);
     members(&mut registry, node);
     paths(&mut registry, &node.transfer.paths());
-    let queue = node.queue.waiting();
-    gauge(
-        &mut registry,
-        "queue_requests",
-        "Requests waiting for an engine on this node",
-        queue.requests.into(),
-    );
-    gauge(
-        &mut registry,
-        "queue_tokens",
-        "Uncached prompt tokens of waiting requests",
-        queue.tokens.into(),
-    );
-    let index = node.placement.index.stats();
+    engines(&mut registry, &node.engines);
+    let index = node.requests.index.stats();
     gauge(&mut registry, "index_entries", "Entries of the block index", index.entries);
     gauge(&mut registry, "index_bytes", "Memory used by the block index in bytes", index.bytes);
     if let Some(stats) = crate::status::store_stats(node).await {

@@ -1,65 +1,34 @@
 //! A running node: what its tasks, listeners and actors share.
 
-use crate::catalog::{Catalog, Offer, routing_id};
+use crate::catalog::{Catalog, Offer};
 use crate::clock::Clock;
 use crate::config::Config;
+use crate::drain::Drain;
+use crate::engines::Engines;
 use crate::fault::Fault;
 use crate::membership::{KnownMember, Membership, Roster};
-use crate::queue::Queue;
-use crate::run::LeaseCounter;
 use crate::switchboard::Switchboard;
 use frontend::ServedModel;
 use protocol::card::BlobDigest;
-use protocol::event::{Contact, EngineLoad, EngineReport, MemberState, MemberView};
+use protocol::event::{Contact, MemberState, MemberView};
 use protocol::hash::{ClientSalt, RoutingKey, RoutingNamespace, tenant_salt};
-use protocol::id::{EngineId, Incarnation, NodeId, TenantId};
-use protocol::op::EngineSpec;
-use protocol::plan::Placed;
-use protocol::prompt::{Prompt, Refusal};
+use protocol::id::{Incarnation, NodeId, TenantId};
+use protocol::prompt::Prompt;
 use protocol::time::Time;
 use protocol::trust::{JoinToken, LABEL_ISSUER, TokenFields, UnixTime};
 use protocol::wire::join::JoinRefusal;
-use router::{IndexReader, Loads, Policy, Query};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use tiers::Records;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use wiring::Input;
+use wiring::request::Context;
+use wiring::request::ask::Route;
 use zeroize::Zeroizing;
-
-/// Longest wait of a node that leaves for other owners of its replicated records.
-const HAND_OVER_WITHIN: Duration = Duration::from_secs(3);
-
-/// An engine of this node as the node sees it.
-pub(crate) struct LocalEngine {
-    /// What it is.
-    pub(crate) spec: EngineSpec,
-    /// Its load, as it told last.
-    load: Mutex<EngineLoad>,
-    alive: AtomicBool,
-    started: watch::Sender<bool>,
-}
-
-impl LocalEngine {
-    /// A living engine without load.
-    pub(crate) fn new(spec: EngineSpec) -> Self {
-        let load = Mutex::new(EngineLoad::default());
-        Self { spec, load, alive: AtomicBool::new(true), started: watch::Sender::new(false) }
-    }
-}
-
-/// Router side of placement.
-pub(crate) struct Placement {
-    /// The block index.
-    pub(crate) index: IndexReader,
-    /// Loads and paths.
-    pub(crate) loads: Loads,
-    /// Policy of this entry node.
-    pub(crate) policy: Policy,
-}
 
 /// Which members this node cannot reach.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -78,11 +47,10 @@ pub(crate) struct Node {
     pub(crate) incarnation: Incarnation,
     pub(crate) board: Arc<Switchboard>,
     pub(crate) roster: Roster,
-    pub(crate) placement: Placement,
-    pub(crate) queue: Queue,
-    pub(crate) leases: LeaseCounter,
+    /// What requests are placed by.
+    pub(crate) requests: Arc<Context>,
     pub(crate) dram: Option<Arc<kernels::Pool>>,
-    pub(crate) engines: BTreeMap<EngineId, LocalEngine>,
+    pub(crate) engines: Arc<Engines>,
     /// The models that requests are taken for.
     pub(crate) catalog: Catalog,
     /// Bounds the engine's events in the block manager's mailbox.
@@ -97,7 +65,6 @@ pub(crate) struct Node {
     pub(crate) tasks: TaskTracker,
     pub(crate) records: Arc<Records>,
     /// The cluster's replicated records.
-    #[allow(dead_code)] // stored responses are the first to use it
     pub(crate) state: crate::state::StateHandle,
     pub(crate) membership: RwLock<Membership>,
     pub(crate) contact: RwLock<Contact>,
@@ -109,13 +76,12 @@ pub(crate) struct Node {
     pub(crate) rejoins: Mutex<BTreeMap<NodeId, Time>>,
     pub(crate) transfer: Arc<transfer::Transfer>,
     pub(crate) admin_key: Zeroizing<String>,
-    pub(crate) draining: AtomicBool,
+    pub(crate) drain: Drain,
     /// Bytes lent to peers that read them now.
     pub(crate) owed: Arc<AtomicU64>,
     pub(crate) tally: crate::metrics::Tally,
     /// Why the node stops, when something went wrong.
     pub(crate) fault: Mutex<Option<Fault>>,
-    pub(crate) seeds: AtomicU64,
 }
 
 fn read<T>(lock: &RwLock<T>) -> std::sync::RwLockReadGuard<'_, T> {
@@ -148,11 +114,6 @@ impl Node {
         blake3::hash(key.as_bytes()) == blake3::hash(self.admin_key.as_bytes())
     }
 
-    /// True while the node finishes what it has and takes nothing new.
-    pub(crate) fn is_draining(&self) -> bool {
-        self.draining.load(Ordering::Relaxed)
-    }
-
     /// The key of prefix names of a model for a tenant; `None` when the model has just gone.
     pub(crate) fn routing_key(
         &self,
@@ -163,13 +124,19 @@ impl Node {
         Some(self.key_within(&self.catalog.namespace(served)?, tenant, salt))
     }
 
-    /// The key of prefix names of a prompt on an engine of this node.
-    pub(crate) fn engine_key(&self, engine: EngineId, prompt: &Prompt) -> Option<RoutingKey> {
-        let routing = &self.engines.get(&engine)?.spec.routing;
-        Some(self.key_within(routing, &prompt.tenant, prompt.salt.as_ref()))
+    /// Where a prompt for the model with this namespace may run.
+    pub(crate) fn route(
+        &self,
+        namespace: &RoutingNamespace,
+        prompt: &Prompt,
+        only: Option<NodeId>,
+    ) -> Route {
+        let key = self.key_within(namespace, &prompt.tenant, prompt.salt.as_ref());
+        Route { routing: namespace.id(), key, only }
     }
 
-    fn key_within(
+    /// The key of prefix names in a namespace for a tenant.
+    pub(crate) fn key_within(
         &self,
         routing: &RoutingNamespace,
         tenant: &TenantId,
@@ -198,15 +165,15 @@ impl Node {
 
     /// Whether a request could be served now.
     pub(crate) fn readiness(&self) -> Result<(), String> {
-        if self.is_draining() {
-            return Err("this node is leaving".into());
+        if self.drain.is_on() {
+            return Err("this node is draining".into());
         }
         let routed = self.catalog.routed();
         let serves = |view: &MemberView| {
             view.state == MemberState::Alive
                 && view.engines.iter().any(|engine| routed.contains(&engine.routing))
         };
-        let here = self.engines.values().any(|engine| engine.alive.load(Ordering::Relaxed));
+        let here = self.engines.lives().next().is_some();
         if here || read(&self.views).values().any(serves) {
             return Ok(());
         }
@@ -224,92 +191,17 @@ impl Node {
         self.state_of(node) == Some(MemberState::Alive)
     }
 
-    /// Chooses where a prompt runs; `avoid` are nodes that failed it.
-    pub(crate) fn place(&self, prompt: &Prompt, avoid: &[NodeId]) -> Result<Placed, Refusal> {
-        let placement = &self.placement;
-        let seed = self.seeds.fetch_add(1, Ordering::Relaxed);
-        let query = self.query(prompt, avoid);
-        let now = self.clock.now();
-        router::place(&placement.index, &placement.loads, &query, placement.policy, seed, now)
-    }
-
-    /// The router's question for a prompt.
-    pub(crate) fn query<'a>(&self, prompt: &'a Prompt, avoid: &'a [NodeId]) -> Query<'a> {
-        Query {
-            routing: self.catalog.routing(&prompt.model).map_or([0; 32], |(_, id)| id),
-            model: &prompt.model,
-            prefix: &prompt.prefix,
-            tokens: u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX),
-            osl: prompt.hints.osl,
-            session: prompt.session.as_ref(),
-            me: self.id,
-            avoid,
-        }
-    }
-
-    /// All members but one: what to avoid so that only that one is left.
-    pub(crate) fn all_but(&self, node: &NodeId) -> Vec<NodeId> {
-        self.placement.loads.nodes().keys().filter(|other| *other != node).copied().collect()
-    }
-
-    /// A node could not be reached: no more placements there until a path to it works again.
-    pub(crate) fn lost(&self, node: NodeId) {
-        self.board.send(wiring::Input::Router(router::In::Path {
-            node,
-            rtt_ms: 0.0,
-            bytes_s: 0.0,
-            reachable: false,
+    /// Tells gossip what the next heartbeat says, after the block manager has handled all before.
+    pub(crate) async fn report(&self) {
+        let blocks = crate::status::blocks(self).await;
+        let card = self.catalog.own_card();
+        let engines = self.engines.lives().map(|life| life.engine.spec().report(card, life.load()));
+        self.board.send(Input::Gossip(gossip::In::Report {
+            engines: engines.collect(),
+            owed_bytes: self.owed.load(Ordering::Relaxed),
+            blocks,
+            draining: self.drain.is_on(),
         }));
-    }
-
-    /// Notes an engine's load.
-    pub(crate) fn note_load(&self, engine: EngineId, load: EngineLoad) {
-        if let Some(engine) = self.engines.get(&engine) {
-            *engine.load.lock().unwrap_or_else(PoisonError::into_inner) = load;
-            engine.started.send_replace(true);
-        }
-    }
-
-    /// Notes that an engine stopped.
-    pub(crate) fn engine_died(&self, engine: EngineId) {
-        if let Some(engine) = self.engines.get(&engine) {
-            engine.alive.store(false, Ordering::Relaxed);
-            engine.started.send_replace(true);
-        }
-    }
-
-    /// What the heartbeat says of the engines: their own load, and what waits for them here.
-    pub(crate) fn engine_reports(&self) -> Vec<EngineReport> {
-        let waiting = self.queue.waiting();
-        self.engines
-            .values()
-            .filter(|engine| engine.alive.load(Ordering::Relaxed))
-            .map(|engine| {
-                let mut load = *engine.load.lock().unwrap_or_else(PoisonError::into_inner);
-                load.waiting = load.waiting.saturating_add(waiting.requests);
-                load.prefill_tokens = load.prefill_tokens.saturating_add(waiting.tokens);
-                load.total_blocks = engine.spec.slots;
-                EngineReport {
-                    engine: engine.spec.engine,
-                    kind: engine.spec.kind.clone(),
-                    model: engine.spec.model.clone(),
-                    routing: routing_id(&engine.spec.routing),
-                    card: self.catalog.own_card(),
-                    storage: engine.spec.storage.id(),
-                    block_bytes: engine.spec.storage.block_bytes,
-                    block_tokens: engine.spec.storage.block_tokens,
-                    context: engine.spec.context,
-                    load,
-                }
-            })
-            .collect()
-    }
-
-    /// The load of the placed engine when it is much busier than the chooser believed.
-    pub(crate) fn overloaded(&self, placed: &Placed) -> Option<EngineLoad> {
-        let engine = placed.plan.prefill.engine;
-        let report = self.engine_reports().into_iter().find(|report| report.engine == engine)?;
-        router::should_bounce(&placed.plan.estimate, &report.load).then_some(report.load)
     }
 
     /// What this node says first to other members.
@@ -317,19 +209,13 @@ impl Node {
         crate::startup::hello(membership, self.incarnation, self.contact())
     }
 
-    /// Waits until every engine has measured its speed, or died.
-    pub(crate) async fn engines_started(&self) {
-        for engine in self.engines.values() {
-            let mut started = engine.started.subscribe();
-            let _ = started.wait_for(|started| *started).await;
-        }
-    }
-
-    /// Waits until the router knows this node with its engines: until then nothing is placed here.
+    /// Waits until the engines have measured their speed and the router knows them: until then
+    /// nothing is placed here.
     pub(crate) async fn placeable(&self) {
         let known = || {
-            let own = self.placement.loads.node(&self.id);
-            own.is_some_and(|own| own.view.engines.len() == self.engine_reports().len())
+            let own = self.requests.loads.node(&self.id);
+            self.engines.are_measured()
+                && own.is_some_and(|own| own.view.engines.len() == self.engines.lives().count())
         };
         while !known() && !self.stop.is_cancelled() {
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -403,26 +289,6 @@ impl Node {
         if let Err(error) = saved {
             tracing::warn!(%error, "a member could not be saved to disk");
         }
-    }
-
-    /// Hands over its replicated records, says goodbye and stops. The others keep looking for it unless
-    /// it leaves `for_good`.
-    pub(crate) fn begin_leave(self: &Arc<Self>, for_good: bool) {
-        self.draining.store(true, Ordering::Relaxed);
-        self.board.send(wiring::Input::State(state::In::Leave));
-        let node = self.clone();
-        self.tasks.spawn(async move {
-            if tokio::time::timeout(HAND_OVER_WITHIN, node.board.handed_over()).await.is_err() {
-                tracing::warn!("not all replicated records were handed over in time");
-            }
-            if for_good {
-                node.board.send(wiring::Input::Gossip(gossip::In::Withdraw));
-            }
-            node.board.send(wiring::Input::Gossip(gossip::In::Leave));
-            // The goodbye leaves with the next frames; the answer to the caller too.
-            tokio::time::sleep(Duration::from_millis(300)).await;
-            node.stop.cancel();
-        });
     }
 
     /// Stops because something is wrong.

@@ -1,137 +1,77 @@
-//! The admission queue of this node's engines: the pure queue machine, and those who wait in it.
+//! The admission queue of an engine: the pure queue machine, and those who wait in it.
 
-use crate::actors::shell::{Mail, Parts, Perform, Shell};
 use crate::clock::Clock;
-use crate::fault::Fault;
 use protocol::id::RequestId;
-use protocol::plan::Placed;
-use protocol::prompt::{Prompt, Refusal};
-use ractor::{Actor, ActorRef};
-use router::admission::{self, Arrival};
+use protocol::machine::Machine;
+use protocol::prompt::Refusal;
+use router::admission::{self, Arrival, In, Out};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
-type Answer = oneshot::Sender<Result<(), Refusal>>;
-type Waiting = Arc<Mutex<BTreeMap<RequestId, Answer>>>;
+type Turn = Result<(), Refusal>;
 
-/// The queue in front of this node's engines.
-pub(crate) struct Queue {
-    actor: ActorRef<Mail<admission::In>>,
-    waiting: Waiting,
-    depth: Arc<Depth>,
+/// The queue in front of an engine. The machine has no timers and its steps are short, so it runs
+/// under a lock in its callers' tasks.
+#[derive(Clone)]
+pub(crate) struct Queue(Arc<Mutex<State>>);
+
+struct State {
+    machine: admission::Queue,
+    clock: Clock,
+    waiting: BTreeMap<RequestId, oneshot::Sender<Turn>>,
 }
 
-/// How much waits, for the heartbeat.
-#[derive(Default)]
-struct Depth {
-    requests: AtomicU32,
-    tokens: AtomicU32,
-}
-
-/// What waits in front of the engines.
-pub(crate) struct Backlog {
-    /// Requests.
-    pub(crate) requests: u32,
-    /// Their uncached prompt tokens.
-    pub(crate) tokens: u32,
-}
-
-struct Answers(Waiting);
-
-impl Perform<admission::Out> for Answers {
-    fn perform(&self, effects: &mut Vec<admission::Out>) {
-        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for effect in effects.drain(..) {
-            let (request, answer) = match effect {
-                admission::Out::Admit(request) => (request, Ok(())),
-                admission::Out::Refuse(request, refusal) => (request, Err(refusal)),
+impl State {
+    fn handle(&mut self, input: In) {
+        let mut out = Vec::new();
+        self.machine.handle(self.clock.now(), input, &mut out);
+        for effect in out {
+            let (id, turn) = match effect {
+                Out::Admit(id) => (id, Ok(())),
+                Out::Refuse(id, refusal) => (id, Err(refusal)),
             };
-            if let Some(sender) = waiting.remove(&request) {
-                // A caller that went away drops its ticket, which tells the machine.
-                let _ = sender.send(answer);
-            }
+            // A caller that went away drops its ticket, which tells the machine.
+            self.waiting.remove(&id).map(|caller| caller.send(turn));
         }
     }
 }
 
-/// A place in the queue, then in the running window; leaving is telling the machine.
-pub(crate) struct Ticket {
-    request: RequestId,
-    waiting: Waiting,
-    actor: ActorRef<Mail<admission::In>>,
-}
+/// A place in the queue, then a batch slot, until it is dropped.
+pub(crate) struct Ticket(Queue, RequestId);
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.request);
-        let _ = self.actor.cast(Mail::Input(admission::In::Cancel(self.request), None));
-    }
-}
-
-/// Counts one waiting request while it lives.
-struct Counted(Arc<Depth>, u32);
-
-impl Counted {
-    fn new(depth: &Arc<Depth>, tokens: u32) -> Self {
-        depth.requests.fetch_add(1, Ordering::Relaxed);
-        depth.tokens.fetch_add(tokens, Ordering::Relaxed);
-        Self(depth.clone(), tokens)
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.requests.fetch_sub(1, Ordering::Relaxed);
-        self.0.tokens.fetch_sub(self.1, Ordering::Relaxed);
+        let mut state = self.0.lock();
+        state.waiting.remove(&self.1);
+        state.handle(In::Cancel(self.1));
     }
 }
 
 impl Queue {
-    /// Starts the queue of a node on which `window` requests may run at once.
-    pub(crate) async fn start(window: usize, clock: Clock) -> Result<Self, Fault> {
-        let window = u32::try_from(window).unwrap_or(u32::MAX);
+    /// The queue of an engine that runs `window` requests at once.
+    pub(crate) fn new(window: u32, clock: Clock) -> Self {
         let config = admission::Config { window, ..admission::Config::default() };
-        let waiting = Waiting::default();
-        let parts = Parts {
-            machine: admission::Queue::new(config),
-            perform: Answers(waiting.clone()),
-            clock,
-        };
-        let (actor, _) = Actor::spawn(None, Shell::<admission::Queue, Answers>::new(), parts)
-            .await
-            .map_err(|error| Fault::new(error, "this is a bug; please report it"))?;
-        Ok(Self { actor, waiting, depth: Arc::default() })
+        let (machine, waiting) = (admission::Queue::new(config), BTreeMap::new());
+        Self(Arc::new(Mutex::new(State { machine, clock, waiting })))
     }
 
-    /// Waits for this prompt's turn.
-    pub(crate) async fn enter(&self, prompt: &Prompt, placed: &Placed) -> Result<Ticket, Refusal> {
-        let (sender, answer) = oneshot::channel();
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(prompt.id, sender);
-        let (waiting, actor) = (self.waiting.clone(), self.actor.clone());
-        let ticket = Ticket { request: prompt.id, waiting, actor };
-        let uncached = placed.plan.estimate.computed_tokens;
-        let counted = Counted::new(&self.depth, uncached);
-        let arrival = Arrival {
-            id: prompt.id,
-            strict: prompt.hints.strict_priority,
-            priority: prompt.hints.priority,
-            uncached,
-        };
-        let _ = self.actor.cast(Mail::Input(admission::In::Arrive(arrival), None));
-        let turn = answer.await;
-        drop(counted);
-        turn.map_err(|_| Refusal::Gone)??;
-        Ok(ticket)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What waits now.
-    pub(crate) fn waiting(&self) -> Backlog {
-        Backlog {
-            requests: self.depth.requests.load(Ordering::Relaxed),
-            tokens: self.depth.tokens.load(Ordering::Relaxed),
-        }
+    /// Takes a place; the receiver tells when it is its turn.
+    pub(crate) fn enter(&self, arrival: Arrival) -> (Ticket, oneshot::Receiver<Turn>) {
+        let (caller, turn) = oneshot::channel();
+        let mut state = self.lock();
+        state.waiting.insert(arrival.id, caller);
+        state.handle(In::Arrive(arrival));
+        (Ticket(self.clone(), arrival.id), turn)
+    }
+
+    /// What runs and what waits.
+    pub(crate) fn stats(&self) -> admission::Stats {
+        self.lock().machine.stats()
     }
 }
 

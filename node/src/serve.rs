@@ -1,280 +1,225 @@
-//! The path of a request: place, run here or there, relay; place again elsewhere when the place
-//! failed before the first token.
+//! Drives [`Ask`], a request on its entry node: opens its attempts here or on other nodes, and passes
+//! its items on.
 
 use crate::metrics::Tally;
 use crate::node::Node;
-use crate::run;
+use crate::run::{Running, STREAM_ITEMS};
 use frontend::{Served, Want};
-use protocol::id::{NodeId, RequestId};
-use protocol::plan::Placed;
+use futures::future::BoxFuture;
+use protocol::id::RequestId;
+use protocol::machine::Machine;
 use protocol::prompt::{Prompt, Refusal, StreamItem};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
+use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::sync::mpsc::{self, error::TrySendError};
+use tokio::time::Sleep;
+use wiring::request::Ask;
+use wiring::request::ask::{In, Out};
 
-/// Items between engine and SSE writer; a slower reader pauses its sequence.
-pub(crate) const STREAM_ITEMS: usize = 64;
-/// Longest wait for a client to take an item. All room between it and the engine is full by then,
-/// its socket's too, and its request holds a seat and slots that others wait for. A socket tells of
-/// room only when a good part of the send buffer has gone, so a client of a few kB/s looks like one
-/// that takes nothing.
-pub(crate) const TAKEN_WITHIN: Duration = Duration::from_secs(60);
-/// The same while others wait for the seat.
-const TAKEN_WITHIN_WHILE_WANTED: Duration = Duration::from_secs(10);
-/// Between two looks at whether others wait.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Places tried for one request.
-const TRIES: usize = 3;
-
-/// How one try ended before its stream began.
-enum Setback {
-    /// Placed by a stale view: the target is busier than the chooser believed.
-    Bounced,
-    /// The target could not be reached, or died.
-    Lost,
-    /// It refused.
-    Refused(Refusal),
-}
-
-/// Serves a prompt somewhere in the cluster. Dropping the returned receiver cancels.
+/// Serves a prompt somewhere in the cluster. Dropping the future or its receiver cancels.
 pub(crate) async fn serve(node: Arc<Node>, prompt: Prompt, want: Want) -> Result<Served, Refusal> {
-    let served = find_place(&node, prompt, want).await;
-    let tally = &node.tally;
-    Tally::count(if served.is_ok() { &tally.served } else { &tally.refused });
+    let served = begin(&node, prompt, want).await;
+    Tally::count(if served.is_ok() { &node.tally.served } else { &node.tally.refused });
     served
 }
 
-async fn find_place(node: &Arc<Node>, mut prompt: Prompt, want: Want) -> Result<Served, Refusal> {
-    // `nvext.target`, a debugging aid, leaves one node.
-    let mut avoid = want.target.map_or_else(Vec::new, |target| node.all_but(&target));
-    let mut bounced = None;
-    let mut last = None;
-    let needed = prompt.controls.version();
-    let loads = &node.placement.loads;
-    let place = |prompt: &Prompt, avoid: &[NodeId]| node.place(prompt, avoid);
-    for _ in 0..TRIES {
-        let placed = match router::place_with_fallbacks(loads, &mut prompt, &avoid, bounced, place)
-        {
-            Ok(placed) => placed,
-            // What an earlier place said is more telling than that no other is left.
-            Err(refusal) => return Err(last.unwrap_or(refusal)),
+async fn begin(node: &Arc<Node>, prompt: Prompt, want: Want) -> Result<Served, Refusal> {
+    let no_target = || Refusal::NoTarget { model: prompt.model.clone() };
+    let (namespace, _) = node.catalog.routing(&prompt.model).ok_or_else(no_target)?;
+    let route = node.route(&namespace, &prompt, want.target);
+    let (id, needed, mut out) = (prompt.id, prompt.controls.version(), Vec::new());
+    let ask = Ask::start(node.requests.clone(), prompt, route, node.clock.now(), &mut out);
+    let mut asking = Asking::new(node, id, ask, out);
+    let first = match asking.next().await {
+        Some(ServeAnswer::Item(first)) => first,
+        Some(ServeAnswer::Refused(refusal)) => return Err(refusal),
+        _ => return Err(Refusal::Gone),
+    };
+    let (sink, items) = mpsc::channel(STREAM_ITEMS);
+    let _ = sink.try_send(first);
+    let (serving_node, outcome) = std::mem::take(&mut asking.placed);
+    let without_controls = asking.ask.prompt().controls.version() < needed;
+    let counted = node.clone();
+    node.tasks.spawn(async move {
+        let item = |answer| {
+            let ServeAnswer::Item(item) = answer else { return None };
+            counted.tally.item(&item);
+            Some(item)
         };
-        let flight = loads.placed(&placed, &prompt.prefix, node.clock.now());
-        let target = placed.plan.prefill.node;
-        // The prompt of a long session is large: it is lent, not copied.
-        let request = ServeRequest { prompt, placed, bounced: bounced.is_some() };
-        let started = if target == node.id {
-            run_here(node, &request.prompt, &request.placed).await
-        } else {
-            run_there(node, target, &request).await
-        };
-        let setback = match started {
-            Ok(items) => {
-                flight.started(node.clock.now());
-                let placed = request.placed;
-                return Ok(Served {
-                    items: relay(node.clone(), target, request.prompt.id, items),
-                    serving_node: target.to_string(),
-                    outcome: placed.outcome.clone(),
-                    placed,
-                    without_controls: request.prompt.controls.version() < needed,
-                });
-            }
-            Err(setback) => setback,
-        };
-        prompt = request.prompt;
-        match setback {
-            Setback::Bounced => bounced = Some(target),
-            Setback::Lost => {
-                let (request, peer) = (prompt.id, target.short());
-                tracing::info!(%request, %peer, "a node was lost before its first token");
-                node.lost(target);
-                avoid.push(target);
-                last = Some(Refusal::Gone);
-            }
-            Setback::Refused(refusal @ (Refusal::Gone | Refusal::Failed(_))) => {
-                avoid.push(target);
-                last = Some(refusal);
-            }
-            Setback::Refused(refusal) => return Err(refusal),
-        }
-        Tally::count(&node.tally.replaced);
-    }
-    Err(last.unwrap_or(Refusal::NoTarget { model: prompt.model }))
+        asking.relay::<StreamItem>(&sink, item).await;
+    });
+    Ok(Served { items, serving_node, outcome, without_controls })
 }
 
-/// The first item decides: until it has come, the request can go elsewhere.
-struct Items {
-    first: StreamItem,
-    rest: Rest,
+/// Serves an attempt of an entry node that is too old to continue it elsewhere.
+pub(crate) async fn on_behalf(
+    node: &Arc<Node>,
+    version: u16,
+    request: ServeRequest,
+    answers: &mpsc::Sender<ServeAnswer>,
+) {
+    let Some(life) = node.engines.life(request.placed.plan.prefill.engine) else {
+        let _ = answers.send(ServeAnswer::Refused(Refusal::Gone)).await;
+        return;
+    };
+    let route = node.route(&life.engine.spec().routing, &request.prompt, None);
+    drop(life);
+    let _open = node.drain.request();
+    let (id, mut out) = (request.prompt.id, Vec::new());
+    let ask = Ask::on_behalf(node.requests.clone(), request, route, node.clock.now(), &mut out);
+    Asking::new(node, id, ask, out).relay(answers, |answer| answer.for_version(version)).await;
 }
 
-enum Rest {
-    Here(mpsc::Receiver<StreamItem>),
+/// The open attempt of a request. Dropping it cancels.
+enum Attempt {
+    None,
+    Here(Box<Running>),
+    SentBack(ServeAnswer),
+    Connecting(BoxFuture<'static, Option<mpsc::Receiver<ServeAnswer>>>),
     There(mpsc::Receiver<ServeAnswer>),
 }
 
-async fn run_here(node: &Arc<Node>, prompt: &Prompt, placed: &Placed) -> Result<Items, Setback> {
-    let (sink, mut items) = mpsc::channel(STREAM_ITEMS);
-    run::start(node, prompt, placed, sink).await.map_err(Setback::Refused)?;
-    match items.recv().await {
-        Some(StreamItem::Failed(refusal)) => Err(Setback::Refused(refusal)),
-        Some(first) => Ok(Items { first, rest: Rest::Here(items) }),
-        None => Err(Setback::Refused(Refusal::Failed("the engine stopped".into()))),
-    }
-}
-
-async fn run_there(
-    node: &Arc<Node>,
-    target: NodeId,
-    request: &ServeRequest,
-) -> Result<Items, Setback> {
-    let addresses = node.roster.addresses(&target);
-    let mut answers = node.transfer.serve(target, &addresses, request).await.map_err(|error| {
-        tracing::info!(peer = %target.short(), %error, "could not forward a request");
-        Setback::Lost
-    })?;
-    match answers.recv().await {
-        Some(ServeAnswer::Item(StreamItem::Failed(refusal)) | ServeAnswer::Refused(refusal)) => {
-            Err(Setback::Refused(refusal))
+impl Attempt {
+    fn open(node: &Arc<Node>, request: ServeRequest, forwarded: bool) -> Self {
+        let target = request.placed.plan.prefill.node;
+        if target == node.id {
+            let running = Running::start(node, request, forwarded);
+            return running.map_or_else(Self::SentBack, |running| Self::Here(Box::new(running)));
         }
-        Some(ServeAnswer::Item(first)) => Ok(Items { first, rest: Rest::There(answers) }),
-        Some(ServeAnswer::Bounced(load)) => {
-            tracing::debug!(peer = %target.short(), ?load, "a busy peer declined the request");
-            Err(Setback::Bounced)
+        let (transfer, addresses) = (node.transfer.clone(), node.roster.addresses(&target));
+        Self::Connecting(Box::pin(async move {
+            let answers = transfer.serve(target, &addresses, request).await;
+            let log = |error: &_| tracing::info!(peer = %target.short(), %error, "could not forward a request");
+            answers.inspect_err(log).ok()
+        }))
+    }
+
+    /// `None` if it is lost. May be dropped and called again.
+    async fn next(&mut self) -> Option<ServeAnswer> {
+        loop {
+            match self {
+                Self::None => std::future::pending::<()>().await,
+                Self::Here(running) => return running.next().await,
+                Self::SentBack(answer) => return Some(answer.clone()),
+                Self::Connecting(answers) => *self = Self::There(answers.await?),
+                Self::There(answers) => return answers.recv().await,
+            }
         }
-        // The transport answers that by itself.
-        Some(ServeAnswer::Unknown) | None => Err(Setback::Lost),
     }
 }
 
-/// Why an item was not taken.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Untaken {
-    /// The reader went away.
-    Gone,
-    /// It is there, and took nothing for too long.
-    Stuck,
-}
-
-/// Gives an item to the reader, who has `within` to make room for it.
-pub(crate) async fn pass_on(
-    sink: &mpsc::Sender<StreamItem>,
-    item: StreamItem,
-    within: Duration,
-) -> Result<(), Untaken> {
-    give(sink, item, sleep(within)).await
-}
-
-/// Gives an item to the reader, who has until the end of `patience` to make room for it.
-async fn give(
-    sink: &mpsc::Sender<StreamItem>,
-    item: StreamItem,
-    patience: impl Future<Output = ()>,
-) -> Result<(), Untaken> {
-    tokio::select! {
-        biased;
-        room = sink.reserve() => {
-            room.map_err(|_| Untaken::Gone)?.send(item);
-            Ok(())
-        }
-        () = patience => Err(Untaken::Stuck),
-    }
-}
-
-/// Ends when a reader that has taken nothing since now is given up.
-async fn patience(others_wait: impl Fn() -> bool) {
-    let began = Instant::now();
-    sleep(TAKEN_WITHIN_WHILE_WANTED).await;
-    while began.elapsed() < TAKEN_WITHIN && !others_wait() {
-        sleep(LOOK_EVERY).await;
-    }
-}
-
-/// Whether requests wait for a seat at a node; of another one its last heartbeat says so.
-fn is_wanted(node: &Node, target: &NodeId) -> bool {
-    if *target == node.id {
-        return node.queue.waiting().requests > 0;
-    }
-    let known = node.placement.loads.node(target);
-    known.is_some_and(|known| known.view.engines.iter().any(|engine| engine.load.waiting > 0))
-}
-
-/// Passes the items on, and makes sure that the stream ends with exactly one last item, unless
-/// nobody takes it.
-fn relay(
+struct Asking {
     node: Arc<Node>,
-    target: NodeId,
-    request: RequestId,
-    items: Items,
-) -> mpsc::Receiver<StreamItem> {
-    let (sink, receiver) = mpsc::channel(STREAM_ITEMS);
-    node.clone().tasks.spawn(async move {
-        let Items { first, mut rest } = items;
-        let mut next = Some(first);
-        while let Some(item) = next {
-            let last = note(&node, &item);
-            let counted = matches!(item, StreamItem::Failed(_));
-            match give(&sink, item, patience(|| is_wanted(&node, &target))).await {
-                Ok(()) if !last => {}
-                // All is said, or the caller went away; dropping `rest` cancels.
-                Ok(()) | Err(Untaken::Gone) => return,
-                Err(Untaken::Stuck) => {
-                    if !counted {
-                        Tally::count(&node.tally.broken);
-                    }
-                    tracing::info!(%request, "a client is not reading its response; cancelling the request");
+    id: RequestId,
+    ask: Ask,
+    out: Vec<Out>,
+    attempt: Attempt,
+    /// The node of the last attempt, and how it was chosen.
+    placed: (String, String),
+    answers: VecDeque<ServeAnswer>,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl Asking {
+    fn new(node: &Arc<Node>, id: RequestId, ask: Ask, out: Vec<Out>) -> Self {
+        let wait = node.clock.until(ask.deadline().unwrap_or_default());
+        let mut asking = Self {
+            node: node.clone(),
+            id,
+            ask,
+            out,
+            attempt: Attempt::None,
+            placed: Default::default(),
+            answers: VecDeque::new(),
+            timer: Box::pin(tokio::time::sleep(wait)),
+        };
+        asking.perform();
+        asking
+    }
+
+    /// The next answer for the client; `None` after the last.
+    async fn next(&mut self) -> Option<ServeAnswer> {
+        while self.answers.is_empty() && !self.ask.is_over() {
+            tokio::select! {
+                biased;
+                () = &mut self.timer => self.tick(),
+                answer = self.attempt.next() => self.handle(answer.map_or(In::Lost, In::Answer)),
+            }
+        }
+        self.answers.pop_front()
+    }
+
+    /// Sends what `wrap` makes of each answer, until the last one or until nobody takes them.
+    async fn relay<T>(mut self, sink: &mpsc::Sender<T>, wrap: impl Fn(ServeAnswer) -> Option<T>) {
+        let mut closed = std::pin::pin!(sink.closed());
+        loop {
+            let answer = tokio::select! {
+                biased;
+                () = &mut closed => None,
+                answer = self.next() => answer,
+            };
+            let Some(answer) = answer else { return };
+            let Some(Err(TrySendError::Full(item))) = wrap(answer).map(|item| sink.try_send(item))
+            else {
+                continue;
+            };
+            self.handle(In::Blocked(true));
+            let mut sent = std::pin::pin!(sink.send(item));
+            loop {
+                tokio::select! {
+                    biased;
+                    _ = &mut sent => break,
+                    () = &mut self.timer => self.tick(),
+                }
+                if self.ask.deadline().is_none() {
                     return;
                 }
             }
-            next = tokio::select! {
-                () = sink.closed() => return,
-                () = node.stop.cancelled() => Some(StreamItem::Failed(Refusal::Gone)),
-                item = rest.next() => item,
-            };
-        }
-        let refusal = if target == node.id {
-            Refusal::Failed("the response was interrupted before it was complete".into())
-        } else {
-            let peer = target.short();
-            tracing::info!(%request, %peer, "a node was lost in the middle of a response");
-            node.lost(target);
-            Refusal::Gone
-        };
-        Tally::count(&node.tally.broken);
-        let _ = pass_on(&sink, StreamItem::Failed(refusal), TAKEN_WITHIN).await;
-    });
-    receiver
-}
-
-/// Counts what a last item says; false for items that are not the last.
-fn note(node: &Node, item: &StreamItem) -> bool {
-    match item {
-        StreamItem::Started(_) | StreamItem::Tokens(_) | StreamItem::Logprobs(_) => return false,
-        StreamItem::Failed(_) => Tally::count(&node.tally.broken),
-        StreamItem::Finished(finish) => {
-            node.tally.add_prompt(&finish.prompt);
-            node.tally.output.fetch_add(finish.output_tokens.into(), Ordering::Relaxed);
+            self.handle(In::Blocked(false));
         }
     }
-    true
-}
 
-impl Rest {
-    async fn next(&mut self) -> Option<StreamItem> {
-        match self {
-            Self::Here(items) => items.recv().await,
-            Self::There(answers) => match answers.recv().await? {
-                ServeAnswer::Item(item) => Some(item),
-                ServeAnswer::Refused(refusal) => Some(StreamItem::Failed(refusal)),
-                ServeAnswer::Bounced(_) | ServeAnswer::Unknown => None,
-            },
+    fn handle(&mut self, input: In) {
+        self.ask.handle(self.node.clock.now(), input, &mut self.out);
+        self.perform();
+    }
+
+    fn tick(&mut self) {
+        let clock = self.node.clock;
+        if self.node.stop.is_cancelled() {
+            self.handle(In::Stop);
+        }
+        self.ask.tick(clock.now(), &mut self.out);
+        self.perform();
+        self.timer.as_mut().reset(clock.instant(self.ask.deadline().unwrap_or_default()).into());
+    }
+
+    fn perform(&mut self) {
+        let (node, request) = (&self.node, self.id);
+        for effect in self.out.drain(..) {
+            match effect {
+                Out::Open(attempt) => {
+                    let placed = &attempt.placed;
+                    self.placed = (placed.plan.prefill.node.to_string(), placed.outcome.clone());
+                    self.attempt = Attempt::open(node, *attempt, self.ask.is_on_behalf());
+                }
+                Out::Close => self.attempt = Attempt::None,
+                Out::Answer(answer) => self.answers.push_back(answer),
+                Out::Setback(peer, cause) => {
+                    Tally::count(&node.tally.replaced);
+                    let (routine, peer, cause) = (!cause.is_loss(), peer.short(), cause.name());
+                    match routine {
+                        true => tracing::debug!(%request, %peer, cause, "an attempt ended early"),
+                        false => tracing::info!(%request, %peer, cause, "an attempt was lost"),
+                    }
+                }
+                Out::Stuck => {
+                    Tally::count(&node.tally.broken);
+                    tracing::info!(%request, "a client is not reading its response; cancelling the request");
+                }
+            }
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,6 +1,7 @@
 //! What `status` shows.
 
 use crate::actors::shell::Mail;
+use crate::engines::Supervised;
 use crate::node::Node;
 use kvstore::Store;
 use protocol::block::Tier;
@@ -110,6 +111,16 @@ fn member(view: &MemberView, paths: &[PathStats]) -> Value {
     })
 }
 
+/// An engine of this node.
+fn engine(engine: &Supervised) -> Value {
+    json!({
+        "name": format!("{}/{}", engine.spec.kind, engine.spec.engine.0),
+        "state": if engine.life.is_some() { "up" } else { "down" },
+        "deaths": engine.deaths,
+        "last_failure": engine.failure,
+    })
+}
+
 /// Longest wait for the NVMe tier's figures: a disk that hangs must not hang `status`.
 const DISK_WITHIN: Duration = Duration::from_secs(1);
 
@@ -150,9 +161,10 @@ impl Node {
             let views = self.views.read().unwrap_or_else(PoisonError::into_inner);
             views.values().map(|view| member(view, &paths)).collect()
         };
-        let index = self.placement.index.stats();
+        let index = self.requests.index.stats();
         let (reach, level) = (self.reach(), self.level.load(Ordering::Relaxed));
         let disk = disk(self).await;
+        let left = json!({ "running": self.attempts(), "relaying": self.drain.earlier() });
         json!({
             "cluster": self.membership().cluster().to_string(),
             "self": self.id.to_string(),
@@ -160,6 +172,8 @@ impl Node {
             "warnings": reach.warnings,
             "wire": { "version": VERSION, "min": VERSION_MIN, "level": level },
             "nodes": nodes,
+            "engines": self.engines.all().iter().map(engine).collect::<Value>(),
+            "drain": self.drain.is_on().then_some(left),
             "nvme": disk.as_ref().map(nvme),
             "records": records(self).await.map(|(held, _)| crate::state::told(&held)),
             "index": { "entries": index.entries, "bytes": index.bytes, "lag_ms": self.config.gossip.batch_ms },

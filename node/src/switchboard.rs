@@ -1,9 +1,8 @@
 //! Where deliveries of the machines go in a real node. Performs, decides nothing.
 
 use crate::actors::shell::Mail;
+use crate::engines::Engines;
 use crate::rim;
-use engine::Engine;
-use protocol::id::EngineId;
 use protocol::op::{FetchOp, Grant, LeaseId, OpId, ReadId, Readable};
 use protocol::prompt::Refusal;
 use ractor::ActorRef;
@@ -11,7 +10,7 @@ use state::DiskOp;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tiers::nvme::NvmeTier;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc, oneshot};
 use wiring::{Delivery, Input};
 
 /// News about membership that the node itself acts on, in order.
@@ -55,8 +54,7 @@ pub(crate) struct Machines {
 /// All ways out of the machines.
 pub(crate) struct Switchboard {
     machines: OnceLock<Machines>,
-    engines: OnceLock<BTreeMap<EngineId, Arc<dyn Engine>>>,
-    releases: OnceLock<BTreeMap<EngineId, mpsc::UnboundedSender<LeaseId>>>,
+    engines: Arc<Engines>,
     disk: Mutex<Option<Arc<NvmeTier>>>,
     rim: mpsc::Sender<rim::Command>,
     news: mpsc::UnboundedSender<News>,
@@ -90,19 +88,19 @@ impl<K: Ord, V> Waiting<K, V> {
 }
 
 impl Switchboard {
-    /// A board whose machines and engines are connected later, once, by [`Self::connect`].
+    /// A board whose machines are connected later, once, by [`Self::connect`].
     ///
     /// The two unbounded channels carry what the block manager and gossip have bounded already:
     /// fetches by their slots, news by the number of members.
     pub(crate) fn new(
+        engines: Arc<Engines>,
         rim: mpsc::Sender<rim::Command>,
         news: mpsc::UnboundedSender<News>,
         fetches: mpsc::UnboundedSender<FetchOrder>,
     ) -> Self {
         Self {
             machines: OnceLock::new(),
-            engines: OnceLock::new(),
-            releases: OnceLock::new(),
+            engines,
             disk: Mutex::new(None),
             rim,
             news,
@@ -113,11 +111,6 @@ impl Switchboard {
             records: Mutex::new(None),
             handed_over: Notify::new(),
         }
-    }
-
-    /// Connects the engines.
-    pub(crate) fn connect_engines(&self, engines: BTreeMap<EngineId, Arc<dyn Engine>>) {
-        let _ = self.engines.set(engines);
     }
 
     /// Connects the NVMe tier.
@@ -133,24 +126,6 @@ impl Switchboard {
     /// Sends the NVMe tier nothing any more.
     pub(crate) fn disconnect_disk(&self) {
         *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = None;
-    }
-
-    /// Connects the ways of ended leases: one per engine, at most one message per lease.
-    pub(crate) fn connect_releases(
-        &self,
-        releases: BTreeMap<EngineId, mpsc::UnboundedSender<LeaseId>>,
-    ) {
-        let _ = self.releases.set(releases);
-    }
-
-    /// Ends a lease, behind all that its engine has told before: blocks sealed in its last step
-    /// would be forgotten otherwise.
-    pub(crate) fn release(&self, engine: EngineId, lease: LeaseId) {
-        let way = self.releases.get().and_then(|releases| releases.get(&engine));
-        if way.is_none_or(|way| way.send(lease).is_err()) {
-            // Without an engine that tells there is nothing to come after.
-            self.send(Input::Store(kvstore::In::Released(lease)));
-        }
     }
 
     /// Connects the durable records. The machine of replicated records has no more than
@@ -185,14 +160,28 @@ impl Switchboard {
         self.machines.get()
     }
 
-    /// An engine of this node.
-    pub(crate) fn engine(&self, id: EngineId) -> Option<&Arc<dyn Engine>> {
-        self.engines.get()?.get(&id)
+    /// Asks the block manager for a lease.
+    pub(crate) fn lease(
+        &self,
+        prepare: Box<kvstore::Prepare>,
+    ) -> oneshot::Receiver<Result<Grant, Refusal>> {
+        let answer = self.leases.expect(prepare.lease);
+        self.tell_store(kvstore::In::Prepare(prepare), None);
+        answer
     }
 
-    /// Waits for the answer to a `Prepare`.
-    pub(crate) fn expect_lease(&self, lease: LeaseId) -> oneshot::Receiver<Result<Grant, Refusal>> {
-        self.leases.expect(lease)
+    /// Gives up a lease that no engine has, granted or not.
+    pub(crate) fn release(&self, lease: LeaseId) {
+        // One that waits for another's prefill is never answered now.
+        self.leases.answer(&lease, Err(Refusal::Gone));
+        self.tell_store(kvstore::In::Released(lease), None);
+    }
+
+    /// Sends an input to the block manager, with its place in the mailbox.
+    pub(crate) fn tell_store(&self, input: kvstore::In, permit: Option<OwnedSemaphorePermit>) {
+        if let Some(machines) = self.machines.get() {
+            let _ = machines.store.cast(Mail::Input(input, permit));
+        }
     }
 
     /// Waits for the answer to a `Read`.
@@ -215,14 +204,6 @@ impl Switchboard {
     fn to_rim(&self, command: rim::Command) {
         if let Err(error) = self.rim.try_send(command) {
             tracing::debug!(%error, "a command to the network task was dropped; gossip will recover");
-        }
-    }
-
-    fn answer_lease(&self, lease: LeaseId, answer: Result<Grant, Refusal>) {
-        let granted = answer.is_ok();
-        if !self.leases.answer(&lease, answer) && granted {
-            // The request went away between asking and answer.
-            self.send(Input::Store(kvstore::In::Released(lease)));
         }
     }
 
@@ -255,8 +236,8 @@ impl Switchboard {
             Delivery::Level(level) => drop(self.news.send(News::Level(level))),
             Delivery::JumpPast(counter) => drop(self.news.send(News::JumpPast(counter))),
             Delivery::Engine(id, op) => {
-                if let Some(engine) = self.engine(id) {
-                    engine.perform(op);
+                if let Some(life) = self.engines.life(id) {
+                    life.engine.perform(op);
                 }
             }
             Delivery::Fetch(op) => drop(self.fetches.send(FetchOrder::Start(op))),
@@ -267,8 +248,12 @@ impl Switchboard {
                     tier.submit(op);
                 }
             }
-            Delivery::Granted(grant) => self.answer_lease(grant.lease, Ok(grant)),
-            Delivery::Refused(lease, refusal) => self.answer_lease(lease, Err(refusal)),
+            // A request that went away has released its lease.
+            Delivery::Granted(grant) => {
+                let lease = grant.lease;
+                self.leases.answer(&lease, Ok(grant));
+            }
+            Delivery::Refused(lease, refusal) => drop(self.leases.answer(&lease, Err(refusal))),
             Delivery::ReadGranted { read, blocks } => {
                 if !self.reads.answer(&read, blocks) {
                     self.send(Input::Store(kvstore::In::ReadDone(read)));

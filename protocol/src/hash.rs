@@ -74,6 +74,13 @@ pub struct RoutingNamespace {
     pub hash_version: u16,
 }
 
+impl RoutingNamespace {
+    /// Its digest, equal on nodes whose prefix names agree.
+    pub fn id(&self) -> [u8; 32] {
+        *blake3::hash(&crate::wire::encode(self).unwrap_or_default()).as_bytes()
+    }
+}
+
 /// The key of one tenant's prefix names in one namespace. Never logged, never sent.
 #[derive(Clone, PartialEq, Eq, zeroize::Zeroize, zeroize::ZeroizeOnDrop)]
 pub struct RoutingKey([u8; 32]);
@@ -127,6 +134,11 @@ impl RoutingKey {
         let mut short = [0u8; 16];
         hasher.finalize_xof().fill(&mut short);
         Some(PrefixHash(u128::from_le_bytes(short)))
+    }
+
+    /// Stands for this key at an engine that hashes prefixes itself, without revealing it.
+    pub fn guest_salt(&self) -> PrefixHash {
+        self.extend(None, &[Token(u32::MAX); GRANULE], &[]).unwrap_or_default()
     }
 
     /// The names of all full granules of `tokens`, continuing `known` (the names of its first

@@ -3,8 +3,9 @@
 //! Control goes by these messages; bytes go by region, tokens by channel.
 
 use crate::block::{BlockKey, ContentDigest, SignedDigest, SlotId, SlotRef, StorageNamespace};
-use crate::event::EngineLoad;
-use crate::hash::{RoutingNamespace, Token};
+use crate::card::BlobDigest;
+use crate::event::{EngineLoad, EngineReport};
+use crate::hash::{PrefixHash, RoutingNamespace, Token};
 use crate::id::{EngineId, NodeId};
 use crate::prompt::Refusal;
 use crate::time::Time;
@@ -42,6 +43,27 @@ pub struct EngineSpec {
 }
 
 impl EngineSpec {
+    /// What heartbeats say of it. `card` names its model's card.
+    pub fn report(&self, card: BlobDigest, load: EngineLoad) -> EngineReport {
+        EngineReport {
+            engine: self.engine,
+            kind: self.kind.clone(),
+            model: self.model.clone(),
+            routing: self.routing.id(),
+            card,
+            storage: self.storage.id(),
+            block_bytes: self.storage.block_bytes,
+            block_tokens: self.storage.block_tokens,
+            context: self.context,
+            load,
+        }
+    }
+
+    /// Whether it manages its KV cache itself. The node then knows its blocks only by name.
+    pub fn owns_kv(&self) -> bool {
+        self.storage.block_bytes == 0
+    }
+
     /// Refuses a prompt and its slots when they can never run on this engine.
     ///
     /// # Errors
@@ -168,6 +190,18 @@ pub enum EngineEvent {
     Load(EngineLoad),
     /// The engine stopped: all its sequences are gone and its pool is lost.
     Died(String),
+}
+
+/// Whose KV cache a sequence runs on.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Kv {
+    /// Slots that the block manager leased; they must cover the prompt.
+    Slots(Grant),
+    /// The engine's own.
+    Own {
+        /// Sequences may share blocks only if their salts are equal.
+        salt: PrefixHash,
+    },
 }
 
 /// What a lease gives a sequence.

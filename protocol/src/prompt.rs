@@ -116,6 +116,59 @@ pub enum StreamItem {
     Failed(Refusal),
     /// Comes right before each `Tokens` if the prompt asks for it, with one entry for each token.
     Logprobs(Vec<Logprobs>),
+    /// The tokens from here on come from another attempt. Only an entry node says it, to its frontend.
+    #[serde(skip)]
+    Resumed(Box<Resumed>),
+}
+
+/// The start of an attempt that continues an answer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Resumed {
+    /// Why the answer left its last place.
+    pub cause: Cause,
+    /// Its prompt includes the answer so far.
+    pub started: Started,
+    /// How the place was chosen, in words for people.
+    pub outcome: String,
+}
+
+/// Why an attempt ended before its answer did.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cause {
+    /// Its node died, stalled or cannot be reached.
+    Lost,
+    /// Its node drains.
+    Drained,
+    /// Its node said that it stops or has restarted, or that its engine is down.
+    Gone,
+    /// Its engine died or hung.
+    Crashed,
+    /// Its engine lives, but could not run it.
+    Failed,
+    /// Its engine ran out of KV slots or of context.
+    Preempted,
+    /// Its node was too busy.
+    Busy,
+}
+
+impl Cause {
+    /// Whether the request itself may have brought it about.
+    pub fn is_loss(self) -> bool {
+        matches!(self, Self::Lost | Self::Crashed | Self::Failed)
+    }
+
+    /// As logs and `nvext.route` name it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Lost => "node_lost",
+            Self::Drained => "node_drained",
+            Self::Gone => "node_stopped",
+            Self::Crashed => "engine_crashed",
+            Self::Failed => "engine_failed",
+            Self::Preempted => "preempted",
+            Self::Busy => "node_busy",
+        }
+    }
 }
 
 /// Where a request runs and what it found cached.
@@ -209,6 +262,22 @@ pub enum Refusal {
     /// The serving node or its engine failed.
     #[error("the serving engine failed: {0}")]
     Failed(String),
+    /// The engine died or hung while it had the prompt. Since version 6, like those below.
+    #[error("the serving engine crashed: {0}")]
+    Crashed(String),
+    /// The prompt crashed an engine while it ran alone.
+    #[error(
+        "this prompt was in three engine crashes and ran alone in the last one; change it, or \
+         retry in {:.0} s",
+        retry_after.as_ms() / 1e3
+    )]
+    Banned {
+        /// When it is taken again.
+        retry_after: Span,
+    },
+    /// The request asks for something that the model's engine cannot do.
+    #[error("{0}")]
+    Unsupported(String),
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use protocol::constraint::Constraint;
 use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::id::{NodeId, RequestId};
-use protocol::op::{EngineOp, EngineSpec, Grant};
+use protocol::op::{EngineOp, EngineSpec, Grant, Kv};
 use protocol::prompt::{Limits, Refusal, Sampling, StreamItem};
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,17 +17,12 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Takes a job; never blocks. Refused are jobs that can never run ([`Refusal::TooLong`],
     /// [`Refusal::Failed`] for malformed ones), more jobs than may wait ([`Refusal::Busy`]), and
-    /// all jobs once the engine died ([`Refusal::Failed`]). A refused job's guard is dropped.
+    /// all jobs once the engine died ([`Refusal::Gone`]). A refused job's guard is dropped.
     fn submit(&self, job: Job) -> Result<(), Refusal>;
 
     /// Takes an operation of the block manager; never blocks. Operations that arrive before the
     /// job of their lease are kept for it. A dead engine drops them: its pool is lost.
     fn perform(&self, op: EngineOp);
-
-    /// Whether answers are held to the constraint of their job. `false` only of an engine that
-    /// computes nothing: what its script says is taken for what the author of the script wants.
-    /// Any other engine that cannot enforce a constraint refuses the job.
-    fn constrains(&self) -> bool;
 
     /// How it is now.
     fn health(&self) -> Health;
@@ -51,11 +46,11 @@ pub enum Health {
 }
 
 /// One sequence to run.
-pub struct Job {
+pub struct Job<K = Kv> {
     /// The request, for logs.
     pub request: RequestId,
-    /// Its slots. They must cover the prompt.
-    pub grant: Grant,
+    /// Whose KV cache it runs on.
+    pub kv: K,
     /// The whole prompt; at least one token.
     pub prompt: Arc<Vec<Token>>,
     /// Tokens at the prompt's end that earlier runs of the same request answered. An engine that
@@ -67,7 +62,8 @@ pub struct Job {
     pub controls: Controls,
     /// When to stop.
     pub limits: Limits,
-    /// What the answer must look like; the last `resumed` tokens of the prompt are its beginning.
+    /// What the answer must look like; the last `resumed` tokens of the prompt are its beginning. An
+    /// engine that cannot enforce it refuses the job; only the mock plays its script as it is.
     pub constraint: Option<Constraint>,
     /// Higher goes sooner.
     pub priority: i32,
@@ -78,8 +74,33 @@ pub struct Job {
     /// Where the stream goes. While it is full the sequence pauses; when it is closed the sequence
     /// is removed within one step.
     pub sink: Sender<StreamItem>,
-    /// The lease on the slots; dropped exactly when no more write to them can land.
+    /// Its batch slot and its lease; dropped exactly when no more write to the slots can land.
     pub guard: Box<dyn Send>,
+}
+
+impl Job {
+    /// The job for a resident engine with this spec and vocabulary, unless it can never run there.
+    pub(crate) fn resident(self, spec: &EngineSpec, vocab: u32) -> Result<Job<Grant>, Refusal> {
+        let Kv::Slots(kv) = self.kv else {
+            return Err(Refusal::Failed("the job has no lease".into()));
+        };
+        spec.accepts(vocab, &self.prompt, &kv)?;
+        Ok(Job {
+            kv,
+            request: self.request,
+            prompt: self.prompt,
+            resumed: self.resumed,
+            sampling: self.sampling,
+            controls: self.controls,
+            limits: self.limits,
+            constraint: self.constraint,
+            priority: self.priority,
+            arrived: self.arrived,
+            serving_node: self.serving_node,
+            sink: self.sink,
+            guard: self.guard,
+        })
+    }
 }
 
 /// Why an engine does not start.

@@ -140,16 +140,11 @@ impl Engine for Embedded {
     }
 
     fn submit(&self, job: Job) -> Result<(), Refusal> {
-        self.spec.accepts(self.vocab, &job.prompt, &job.grant)?;
-        self.inbox.offer(Box::new(job), &self.pulse)
+        self.inbox.offer(Box::new(job.resident(&self.spec, self.vocab)?))
     }
 
     fn perform(&self, op: EngineOp) {
         self.inbox.perform(op);
-    }
-
-    fn constrains(&self) -> bool {
-        true
     }
 
     fn health(&self) -> Health {

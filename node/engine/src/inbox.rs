@@ -5,8 +5,7 @@ mod tests;
 
 use crate::api::Job;
 use crate::outlet::Outlet;
-use crate::worker::Pulse;
-use protocol::op::EngineOp;
+use protocol::op::{EngineOp, Grant};
 use protocol::prompt::{Refusal, StreamItem};
 use protocol::time::Span;
 use std::collections::VecDeque;
@@ -21,7 +20,7 @@ const RETRY_AFTER: Span = Span::secs(1);
 
 /// What the thread is asked to do.
 pub(crate) enum Command {
-    Job(Box<Job>),
+    Job(Box<Job<Grant>>),
     Op(EngineOp),
 }
 
@@ -66,7 +65,7 @@ impl Inbox {
     }
 
     /// Adds a job; `Err` gives it back when too many wait (`true`) or nobody listens (`false`).
-    pub(crate) fn submit(&self, job: Box<Job>) -> Result<(), (Box<Job>, bool)> {
+    pub(crate) fn submit(&self, job: Box<Job<Grant>>) -> Result<(), (Box<Job<Grant>>, bool)> {
         let mut state = self.lock();
         if state.closed {
             return Err((job, false));
@@ -81,14 +80,14 @@ impl Inbox {
         Ok(())
     }
 
-    /// Adds a job, or says why not: too many wait, or the engine whose `pulse` it is has gone.
-    pub(crate) fn offer(&self, job: Box<Job>, pulse: &Pulse) -> Result<(), Refusal> {
+    /// Adds a job, or says why not: too many wait, or the engine has gone.
+    pub(crate) fn offer(&self, job: Box<Job<Grant>>) -> Result<(), Refusal> {
         if let Some(lora) = &job.controls.lora {
             return Err(Refusal::Failed(format!("it has no LoRA adapter {lora:?}")));
         }
         self.submit(job).map_err(|(_job, full)| match full {
             true => Refusal::Busy { retry_after: RETRY_AFTER },
-            false => pulse.died().map_or(Refusal::Gone, Refusal::Failed),
+            false => Refusal::Gone,
         })
     }
 

@@ -18,8 +18,6 @@ const BOUND_MIN: f64 = 1e-10;
 const ROWS_MIN: usize = 16;
 /// Up to so much context per row on average, attention is a small part of a step.
 const SHORT: u64 = 256;
-/// Tokens whose intervals are remembered.
-const INTERVALS: usize = 256;
 
 /// What one step did.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +32,7 @@ pub(crate) struct Step {
     pub(crate) elapsed: Duration,
 }
 
-/// Smoothed rates and the distribution of intervals between tokens.
+/// Smoothed rates.
 #[derive(Default)]
 pub(crate) struct Meter {
     /// Seconds per prompt token without attention.
@@ -43,9 +41,6 @@ pub(crate) struct Meter {
     key_s: Option<f64>,
     /// Seconds per decode step.
     decode_s: Option<f64>,
-    /// The last intervals, oldest overwritten first.
-    intervals: Vec<Duration>,
-    oldest: usize,
 }
 
 fn smooth(value: &mut Option<f64>, sample: f64) {
@@ -74,23 +69,6 @@ impl Meter {
             let rest = (elapsed - token_s * rows as f64).max(0.0);
             smooth(&mut self.key_s, rest / step.context as f64);
         }
-    }
-
-    /// Takes the time between two tokens of one sequence into account.
-    pub(crate) fn interval(&mut self, interval: Duration) {
-        if self.intervals.len() < INTERVALS {
-            self.intervals.push(interval);
-        } else if let Some(place) = self.intervals.get_mut(self.oldest) {
-            *place = interval;
-        }
-        self.oldest = (self.oldest + 1) % INTERVALS;
-    }
-
-    /// The 99th percentile of the last intervals between tokens.
-    pub(crate) fn interval_p99(&self) -> Duration {
-        let mut sorted = self.intervals.clone();
-        sorted.sort_unstable();
-        sorted.get(sorted.len() * 99 / 100).copied().unwrap_or_default()
     }
 
     /// Prompt tokens per second at short context; 0 until measured.

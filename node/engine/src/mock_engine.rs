@@ -176,17 +176,11 @@ impl Engine for MockEngine {
     }
 
     fn submit(&self, job: Job) -> Result<(), Refusal> {
-        self.spec.accepts(self.vocabulary, &job.prompt, &job.grant)?;
-        self.inbox.offer(Box::new(job), &self.pulse)
+        self.inbox.offer(Box::new(job.resident(&self.spec, self.vocabulary)?))
     }
 
     fn perform(&self, op: EngineOp) {
         self.inbox.perform(op);
-    }
-
-    /// Scripts and patterns are played as they are.
-    fn constrains(&self) -> bool {
-        false
     }
 
     fn health(&self) -> Health {

@@ -92,7 +92,7 @@ pub(crate) struct Sequence {
     pub(crate) queued: Duration,
     /// Most tokens, prompt and answer together.
     most: usize,
-    pub(crate) last_token: Option<Instant>,
+    pub(crate) started: bool,
     /// Tokens at the prompt's end that were answered before.
     resumed: usize,
     /// What the answer must look like, until its grammar is begun.
@@ -107,11 +107,11 @@ pub(crate) struct Sequence {
 impl Sequence {
     /// `context` is the engine's limit in tokens; `instant` turns the lease's times into ours.
     pub(crate) fn new(
-        job: Job,
+        job: Job<Grant>,
         context: usize,
         instant: impl Fn(protocol::time::Time) -> Instant,
     ) -> Self {
-        let Grant { lease, slots, ready, arriving } = job.grant;
+        let Grant { lease, slots, ready, arriving } = job.kv;
         let prompt = job.prompt.len();
         let mut origins = vec![Origin::Own; prompt.div_ceil(BLOCK)];
         let mut from = BTreeMap::new();
@@ -148,7 +148,7 @@ impl Sequence {
             room: Room::Quiet,
             queued: Duration::ZERO,
             most: context.min(prompt.saturating_add(answer)),
-            last_token: None,
+            started: false,
             resumed: job.resumed as usize,
             constraint: job.constraint,
             guided: None,

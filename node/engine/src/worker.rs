@@ -53,6 +53,8 @@ pub(crate) struct Worker {
     drains: Vec<Outlet>,
     scratch: Scratch,
     meter: Meter,
+    /// On a CPU, a chunk of a long prompt takes far longer than the usual time between two tokens.
+    longest_step: Duration,
     reporter: Reporter,
     context: usize,
     epoch: Instant,
@@ -89,6 +91,7 @@ impl Worker {
             drains: Vec::new(),
             scratch: Scratch::default(),
             meter: Meter::default(),
+            longest_step: Duration::ZERO,
             reporter: Reporter::default(),
             context: 0,
             epoch: Instant::now(),
@@ -112,9 +115,8 @@ impl Worker {
             Ok(()) => self.fail_all(&Refusal::Gone),
             Err(panic) => {
                 let reason = format!("the engine's thread panicked: {}", message(&*panic));
-                tracing::error!(%reason, "engine died");
                 self.pulse.die(reason.clone());
-                self.fail_all(&Refusal::Failed(reason.clone()));
+                self.fail_all(&Refusal::Crashed(reason.clone()));
                 self.tell(EngineEvent::Died(reason));
             }
         }
@@ -138,13 +140,14 @@ impl Worker {
             for sequence in self.schedule.running_mut() {
                 sequence.begin_grammar(&self.helpers);
             }
-            self.choose_held(now);
+            self.choose_held();
             self.ask_for_room(now);
             match self.schedule.plan(now) {
                 Plan::Step(parts) => {
                     self.pulse.begin(now);
                     self.step(&parts, now);
-                    self.pulse.beat(Instant::now(), self.meter.interval_p99());
+                    self.longest_step = self.longest_step.max(now.elapsed());
+                    self.pulse.beat(Instant::now(), self.longest_step);
                     self.export_some();
                     self.report_load();
                 }
@@ -262,7 +265,7 @@ impl Worker {
         self.meter.step(rows.measured(now.saturating_duration_since(begun)));
         parts.iter().for_each(|part| self.seal(part));
         let choices = parts.iter().map(|part| part.sequence).zip(choices).collect();
-        self.carry_out(choices, now);
+        self.carry_out(choices);
     }
 
     /// Tells the blocks that a part filled.
@@ -276,28 +279,21 @@ impl Worker {
     }
 
     /// Notes that a token came, and says so when it is the first.
-    fn started(&mut self, index: usize, now: Instant) -> Option<&mut Sequence> {
+    fn started(&mut self, index: usize) -> Option<&mut Sequence> {
         let sequence = self.schedule.running_mut().get_mut(index)?;
-        match sequence.last_token.replace(now) {
-            Some(before) => self.meter.interval(now.saturating_duration_since(before)),
-            None => sequence.outlet.send(StreamItem::Started(Started {
+        if !std::mem::replace(&mut sequence.started, true) {
+            sequence.outlet.send(StreamItem::Started(Started {
                 serving_node: sequence.serving_node,
                 prompt: sequence.sources(),
                 queued: Span(u64::try_from(sequence.queued.as_nanos()).unwrap_or(u64::MAX)),
-            })),
+            }));
         }
         Some(sequence)
     }
 
     /// Hands a new token to the sequence and its reader; tells whether that was the last.
-    fn deliver(
-        &mut self,
-        index: usize,
-        token: Token,
-        logprobs: Option<Logprobs>,
-        now: Instant,
-    ) -> Option<End> {
-        let sequence = self.started(index, now)?;
+    fn deliver(&mut self, index: usize, token: Token, logprobs: Option<Logprobs>) -> Option<End> {
+        let sequence = self.started(index)?;
         if sequence.limits.stop_tokens.contains(&token) {
             return Some(Ok((FinishReason::Stop(token), 1)));
         }

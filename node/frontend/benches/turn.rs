@@ -84,7 +84,6 @@ impl Cluster for Sink {
             items,
             serving_node: String::new(),
             outcome: String::new(),
-            placed: placed(),
             without_controls: false,
         };
         async { Ok(served) }.boxed()
@@ -236,7 +235,7 @@ fn main() {
         };
         times[2].time(|| model.template().render(&request).unwrap());
         let prompt = sink.last.lock().unwrap().clone().unwrap();
-        let request = ServeRequest { prompt, placed: placed(), bounced: false };
+        let request = ServeRequest::first(prompt, placed());
         let encoded = times[3].time(|| wire::encode(&request).unwrap());
         let decoded: ServeRequest = times[4].time(|| wire::decode(&encoded).unwrap());
         assert!(decoded == request);

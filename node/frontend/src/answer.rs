@@ -179,6 +179,9 @@ impl Answer {
         if matches!(&item, StreamItem::Tokens(_)) && self.told.ttft.is_none() {
             self.told.ttft = Some(self.elapsed());
         }
+        if let StreamItem::Resumed(resumed) = &item {
+            self.told.resumed(resumed, self.translator.usage().output);
+        }
         let by_engine = matches!(&item, StreamItem::Finished(_));
         let mut pieces = Vec::new();
         let step = self.translator.push(item, &mut pieces);

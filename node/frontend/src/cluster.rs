@@ -4,7 +4,6 @@ use crate::format::Format;
 use futures::future::BoxFuture;
 use protocol::hash::{ClientSalt, RoutingKey};
 use protocol::id::{NodeId, TenantId};
-use protocol::plan::Placed;
 use protocol::prompt::{Prompt, Refusal, StreamItem};
 use protocol::time::Span;
 use std::sync::Arc;
@@ -126,8 +125,6 @@ pub struct Served {
     pub serving_node: String,
     /// How it was chosen, in words for people.
     pub outcome: String,
-    /// The placement.
-    pub placed: Placed,
     /// The prompt's controls are not applied, because only a node of an older release could serve it.
     pub without_controls: bool,
 }

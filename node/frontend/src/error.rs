@@ -253,6 +253,9 @@ impl From<Refusal> for ApiError {
                 (Kind::TooLong { tokens, limit, more: false }, None)
             }
             Refusal::Failed(_) => (Kind::Failed, None),
+            Refusal::Crashed(_) => (Kind::Lost, Some(1)),
+            // Clients retry anything else at once.
+            Refusal::Banned { .. } | Refusal::Unsupported(_) => (Kind::Invalid, None),
         };
         Self { retry_after, ..Self::new(kind, message) }
     }

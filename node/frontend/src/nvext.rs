@@ -7,7 +7,7 @@ use crate::error::ApiError;
 use crate::json;
 use outcome::Outcome;
 use protocol::id::NodeId;
-use protocol::prompt::PromptSources;
+use protocol::prompt::{PromptSources, Resumed};
 use protocol::time::Span;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -198,9 +198,30 @@ pub(crate) struct Told {
     pub(crate) prompt_tokens: Vec<u32>,
     pub(crate) completion_tokens: Vec<u32>,
     pub(crate) hints: Vec<Outcome>,
+    /// Each time that the answer went on in another attempt.
+    pub(crate) resumed: Vec<Value>,
+}
+
+fn cached_tokens(PromptSources { gpu, dram, nvme, peer, .. }: PromptSources) -> Value {
+    json!({ "gpu": gpu, "dram": dram, "nvme": nvme, "peer": peer })
 }
 
 impl Told {
+    /// The answer goes on in another attempt after so many tokens.
+    pub(crate) fn resumed(&mut self, resumed: &Resumed, tokens: u32) {
+        let Resumed { cause, started, outcome } = resumed;
+        let from = std::mem::replace(&mut self.serving_node, started.serving_node.to_string());
+        self.outcome.clone_from(outcome);
+        self.resumed.push(json!({
+            "after_tokens": tokens,
+            "cause": cause.name(),
+            "from_node": from,
+            "to_node": self.serving_node,
+            "cached_tokens": cached_tokens(started.prompt),
+            "computed_tokens": started.prompt.computed,
+        }));
+    }
+
     /// The answer's `nvext`, with what was asked for and hints that were not followed; `None` when
     /// there is nothing to tell.
     pub(crate) fn envelope(&self, extra: Extra) -> Option<Value> {
@@ -214,14 +235,16 @@ impl Told {
             map.insert("timing".into(), timing);
         }
         if extra.route {
-            let PromptSources { gpu, dram, nvme, peer, computed } = self.sources;
-            let route = json!({
+            let mut route = json!({
                 "entry_node": self.entry_node,
                 "serving_node": self.serving_node,
-                "cached_tokens": { "gpu": gpu, "dram": dram, "nvme": nvme, "peer": peer },
-                "computed_tokens": computed,
+                "cached_tokens": cached_tokens(self.sources),
+                "computed_tokens": self.sources.computed,
                 "outcome": self.outcome,
             });
+            if let (Some(route), false) = (route.as_object_mut(), self.resumed.is_empty()) {
+                route.insert("resumed".into(), self.resumed.clone().into());
+            }
             map.insert("route".into(), route);
         }
         let told = |hint: &&Outcome| extra.hints || hint.is_news();

@@ -250,7 +250,7 @@ impl Engine {
             .collect();
         for lease in &all {
             self.stats.failed += 1;
-            let failed = StreamItem::Failed(Refusal::Failed(reason.into()));
+            let failed = StreamItem::Failed(Refusal::Crashed(reason.into()));
             out.push(Out::Item(*lease, failed));
             let _void = self.early.ended(*lease);
         }

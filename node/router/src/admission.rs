@@ -14,7 +14,11 @@
 //! tokens wait. Over that, the lowest class (tier, then priority; of equals the latest) is refused
 //! with [`Refusal::Busy`]; a newcomer is refused itself unless it is of a higher class. One request
 //! larger than the token bound may wait alone.
+//!
+//! **Running alone.** When it is the turn of an [`Arrival::alone`], nobody is admitted until the
+//! engine is empty, and nobody else until it has ended.
 
+use protocol::event::EngineLoad;
 use protocol::id::RequestId;
 use protocol::machine::Machine;
 use protocol::prompt::Refusal;
@@ -81,6 +85,8 @@ pub struct Arrival {
     pub priority: i32,
     /// Prompt tokens that are expected to be computed.
     pub uncached: u32,
+    /// It must have the engine to itself.
+    pub alone: bool,
 }
 
 /// What a queue decides. Every arrival gets exactly one answer, unless it is cancelled first.
@@ -121,6 +127,16 @@ pub struct Stats {
     pub cancelled: u64,
 }
 
+impl Stats {
+    /// An engine's load with what waits for it in this queue.
+    pub fn add_to(&self, mut load: EngineLoad) -> EngineLoad {
+        let add = |own: u32, more: u64| own.saturating_add(more.try_into().unwrap_or(u32::MAX));
+        load.waiting = add(load.waiting, self.waiting);
+        load.prefill_tokens = add(load.prefill_tokens, self.waiting_tokens);
+        load
+    }
+}
+
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct Queue {
@@ -129,6 +145,8 @@ pub struct Queue {
     classes: BTreeMap<Class, RequestId>,
     waiting: BTreeMap<RequestId, Waiting>,
     running: BTreeMap<RequestId, Time>,
+    /// The one that runs must stay alone.
+    alone: bool,
     tokens: u64,
     arrivals: u64,
     /// Smoothed time that a request runs, milliseconds; 0 before the first has ended.
@@ -145,6 +163,7 @@ impl Queue {
             classes: BTreeMap::new(),
             waiting: BTreeMap::new(),
             running: BTreeMap::new(),
+            alone: false,
             tokens: 0,
             arrivals: 0,
             runs_ms: 0.0,
@@ -186,6 +205,8 @@ impl Queue {
         self.tokens += u64::from(arrival.uncached);
         self.admit(now, outbox);
         self.shed(outbox);
+        // One that was shed may have kept others waiting.
+        self.admit(now, outbox);
     }
 
     fn take(&mut self, id: RequestId) -> bool {
@@ -203,6 +224,11 @@ impl Queue {
             && let Some((_, id)) = self.order.first_key_value()
         {
             let id = *id;
+            let alone = self.waiting.get(&id).is_some_and(|entry| entry.arrival.alone);
+            if (alone || self.alone) && !self.running.is_empty() {
+                return;
+            }
+            self.alone = alone;
             self.take(id);
             self.running.insert(id, now);
             self.stats.admitted += 1;
@@ -272,6 +298,7 @@ impl Machine for Queue {
             In::Cancel(id) => {
                 if self.take(id) {
                     self.stats.cancelled += 1;
+                    self.admit(now, outbox);
                 } else {
                     self.done(now, id, outbox);
                 }

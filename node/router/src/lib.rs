@@ -18,6 +18,7 @@ mod buggify;
 mod cost;
 mod fallbacks;
 pub mod index;
+pub mod listing;
 mod loads;
 mod machine;
 mod mix;

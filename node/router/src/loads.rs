@@ -17,6 +17,8 @@ mod tests;
 
 /// Most prefills under way that are remembered; the oldest is forgotten first.
 const MAX_FLIGHTS: usize = 4096;
+/// How long a broken connection counts against a node. By then gossip suspects one that is gone.
+const DOUBT: Span = Span::secs(2);
 
 /// What this node measured on the way to another.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -92,6 +94,8 @@ struct Shared {
     params: Params,
     nodes: ArcSwap<BTreeMap<NodeId, Arc<Node>>>,
     flights: RwLock<BTreeMap<u64, Flight>>,
+    /// Nodes to which a connection broke: in which incarnation, and until when that counts.
+    doubts: RwLock<BTreeMap<NodeId, (Incarnation, Time)>>,
     next: AtomicU64,
     turns: AtomicU64,
 }
@@ -116,6 +120,7 @@ impl Loads {
                 params,
                 nodes: ArcSwap::default(),
                 flights: RwLock::default(),
+                doubts: RwLock::default(),
                 next: AtomicU64::new(0),
                 turns: AtomicU64::new(0),
             }),
@@ -135,6 +140,34 @@ impl Loads {
     /// One member.
     pub fn node(&self, id: &NodeId) -> Option<Arc<Node>> {
         self.shared.nodes.load().get(id).cloned()
+    }
+
+    /// Members that are known to speak only wire versions below this one.
+    pub fn older_than(&self, version: u16) -> Vec<NodeId> {
+        let nodes = self.shared.nodes.load();
+        let older = nodes.values().filter(|node| node.view.version.is_some_and(|v| v < version));
+        older.map(|node| node.view.node).collect()
+    }
+
+    /// A connection to this incarnation of a node broke, so it has probably died.
+    pub fn doubt(&self, node: NodeId, incarnation: Incarnation, now: Time) {
+        let mut doubts = self.shared.doubts.write().unwrap_or_else(PoisonError::into_inner);
+        doubts.retain(|_, (_, until)| now < *until);
+        doubts.insert(node, (incarnation, now + DOUBT));
+    }
+
+    /// Router machine only: a node is connected again.
+    pub(crate) fn trust(&self, node: &NodeId) {
+        self.shared.doubts.write().unwrap_or_else(PoisonError::into_inner).remove(node);
+    }
+
+    /// The nodes that are in [doubt](Self::doubt). No blocks are fetched from them.
+    pub fn doubted(&self, now: Time) -> Vec<NodeId> {
+        let doubts = self.shared.doubts.read().unwrap_or_else(PoisonError::into_inner);
+        let holds = |(node, (incarnation, until)): &(&NodeId, &(Incarnation, Time))| {
+            now < *until && self.node(node).is_some_and(|n| n.view.incarnation == *incarnation)
+        };
+        doubts.iter().filter(holds).map(|(node, _)| *node).collect()
     }
 
     /// Placements from here so far; what round-robin goes by.

@@ -76,6 +76,9 @@ pub enum In {
         /// Whether it can be reached from here at all.
         reachable: bool,
     },
+    /// The gossip connection to a node was made (`true`) or closed. The kernel closes that of a killed
+    /// process at once, long before any timeout.
+    Link(NodeId, bool),
     /// A peer wants sets.
     CutSnapshot {
         /// Who; told back.
@@ -438,6 +441,12 @@ impl Machine for Router {
             In::Path { node, rtt_ms, bytes_s, reachable } => {
                 self.path(node, Path { rtt_ms, bytes_s, reachable });
                 return;
+            }
+            In::Link(node, true) => self.loads.trust(&node),
+            In::Link(node, false) => {
+                if let Some(known) = self.loads.node(&node) {
+                    self.loads.doubt(node, known.view.incarnation, now);
+                }
             }
             In::CutSnapshot { to, origins } => {
                 let own = (&self.config.node, &self.own);

@@ -241,7 +241,9 @@ fn decide(
     let prompt = granules(named);
     let board = Board::new(index, loads, &prompt, now);
     let nodes: Vec<Arc<Node>> = loads.nodes().values().cloned().collect();
-    let peers = if policy.fetches() { nodes.as_slice() } else { &[] };
+    let doubted = loads.doubted(now);
+    let is_source = |node: &&Arc<Node>| policy.fetches() && !doubted.contains(&node.view.node);
+    let peers: &Vec<Arc<Node>> = &nodes.iter().filter(is_source).cloned().collect();
     let ask = Ask { tokens: query.tokens, osl: query.osl.unwrap_or(params.osl), me: query.me, now };
     let (mut open, mut excluded) = (Vec::new(), Vec::new());
     for (node, report) in nodes.iter().flat_map(|n| n.view.engines.iter().map(move |e| (n, e))) {

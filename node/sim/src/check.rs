@@ -3,6 +3,7 @@
 
 mod accounts;
 mod answers;
+mod attempts;
 mod disk;
 mod hooks;
 mod index;
@@ -38,9 +39,9 @@ pub struct Violation {
 }
 
 /// Names of all checkers.
-pub const CHECKERS: [&str; 14] = [
+pub const CHECKERS: [&str; 15] = [
     "slots", "writes", "bytes", "answers", "accounts", "pins", "queue", "members", "disk", "index",
-    "leases", "liveness", "wire", "records",
+    "leases", "liveness", "wire", "records", "attempts",
 ];
 
 /// What a run measures.
@@ -52,6 +53,8 @@ pub(crate) struct Figures {
     pub(crate) vanished: u64,
     pub(crate) replaced: u64,
     pub(crate) resumed: u64,
+    pub(crate) broken: u64,
+    pub(crate) drains: u64,
     pub(crate) verified: u64,
     pub(crate) corrupt: u64,
     pub(crate) crashes: u64,
@@ -90,6 +93,8 @@ impl Figures {
             vanished: 0,
             replaced: 0,
             resumed: 0,
+            broken: 0,
+            drains: 0,
             verified: 0,
             corrupt: 0,
             crashes: 0,
@@ -122,6 +127,7 @@ pub(crate) struct Watch {
     pub(crate) figures: Figures,
     now: Time,
     answers: answers::Answers,
+    attempts: attempts::Attempts,
     slots: slots::Slots,
     writes: writes::Writes,
     pins: pins::Pins,
@@ -140,6 +146,7 @@ impl Watch {
             figures: Figures::new(),
             now: Time::ZERO,
             answers: answers::Answers::new(scenario),
+            attempts: attempts::Attempts::default(),
             slots: slots::Slots::default(),
             writes: writes::Writes::default(),
             pins: pins::Pins::new(scenario),

@@ -92,7 +92,7 @@ impl World {
         at: Option<usize>,
         question: Question<'_>,
     ) -> Option<RequestId> {
-        let up: Vec<usize> = self.up().into_iter().filter(|h| !self.is_second(*h)).collect();
+        let up: Vec<usize> = self.up().into_iter().filter(|h| self.takes_requests(*h)).collect();
         let h = at.filter(|h| up.contains(h)).or_else(|| self.clients.dice.pick(&up))?;
         let life = self.hosts.get(h)?.life;
         let now = self.now;
@@ -152,9 +152,10 @@ impl World {
         Some(id)
     }
 
-    /// A second process under another node's identity takes no requests.
-    fn is_second(&self, h: usize) -> bool {
-        self.hosts.get(h).is_some_and(|host| host.is_twin)
+    /// Not a second process under another node's identity, and not a node that drains.
+    fn takes_requests(&self, h: usize) -> bool {
+        let host = self.hosts.get(h).filter(|host| !host.is_twin);
+        host.and_then(|host| host.live.as_ref()).is_some_and(|live| live.drains_until.is_none())
     }
 
     /// The entry node refuses.
@@ -172,10 +173,13 @@ impl World {
     pub(crate) fn clients_cut_off(&mut self, h: usize) {
         let cut = self.clients.open.iter().filter(|(_, open)| open.host == h);
         let cut: Vec<RequestId> = cut.map(|(id, _)| *id).collect();
-        for id in cut {
-            self.watch.excused(id);
-            self.client_failed(id, RETRY_AFTER, false);
-        }
+        cut.into_iter().for_each(|id| self.client_cut_off(id));
+    }
+
+    /// A client's connection ends.
+    pub(crate) fn client_cut_off(&mut self, id: RequestId) {
+        self.watch.excused(id);
+        self.client_failed(id, RETRY_AFTER, false);
     }
 
     /// A request got no whole answer: its agent asks again later, or gives up.
@@ -198,7 +202,11 @@ impl World {
                 let ttft = now.since(open.asked_at);
                 self.watch.first_token(ttft, started);
             }
-            StreamItem::Failed(_) => return self.client_failed(id, RETRY_AFTER, false),
+            StreamItem::Failed(_) => {
+                self.watch.figures.broken += 1;
+                return self.client_failed(id, RETRY_AFTER, false);
+            }
+            StreamItem::Resumed(_) => return,
             StreamItem::Tokens(_) | StreamItem::Logprobs(_) | StreamItem::Finished(_) => {}
         }
         self.reader_gets(id, item);

@@ -8,26 +8,16 @@ use protocol::card::BlobDigest;
 use protocol::event::EngineReport;
 use protocol::id::EngineId;
 use protocol::machine::Machine;
-use protocol::op::{EngineEvent, EngineOp, Grant};
+use protocol::op::EngineEvent;
 use protocol::time::Span;
-
-/// How long a supervisor waits before it starts a dead engine again.
-const RESTART_AFTER: Span = Span::millis(500);
+use wiring::request::run;
 
 impl World {
-    /// The life of the engine whose slots a grant names.
-    pub(crate) fn engine_life_of(&mut self, h: usize, grant: &Grant) -> u32 {
-        let Some(live) = self.live(h) else { return 0 };
-        let run = live.run_of_lease.get(&grant.lease).and_then(|run| live.runs.get(run));
-        let engine = run.map(|run| run.engine());
-        engine.and_then(|engine| live.engines.get(&engine)).map_or(0, |engine| engine.life)
-    }
-
-    /// An operation of the block manager goes into the engine's inbox.
-    pub(crate) fn engine_op(&mut self, h: usize, engine: EngineId, op: EngineOp) {
+    /// Puts something into the inbox of an engine's present process.
+    pub(crate) fn tell_engine(&mut self, h: usize, engine: EngineId, input: In) {
         let Some(live) = self.live(h) else { return };
         let Some(life) = live.engines.get(&engine).map(|engine| engine.life) else { return };
-        self.mail(h, Mail::Engine(engine, life, Box::new(In::Op(op))));
+        self.mail(h, Mail::Engine(engine, life, Box::new(input)));
     }
 
     pub(crate) fn engine_in(&mut self, h: usize, engine: EngineId, life: u32, input: In) {
@@ -37,7 +27,7 @@ impl World {
         if found.life != life {
             // The process it was meant for has died, with what was in its inbox.
             if let In::Submit(job) = input {
-                self.job_died(h, job.grant.lease);
+                self.job_done(h, job.grant.lease);
             }
             return;
         }
@@ -60,10 +50,12 @@ impl World {
     fn engine_out(&mut self, h: usize, engine: EngineId, out: Vec<Out>) {
         for effect in out {
             match effect {
-                Out::Item(lease, item) => self.item_of_lease(h, lease, item),
-                Out::Refused(lease, refusal) => self.job_refused(h, lease, refusal),
+                Out::Item(lease, item) => self.lease_in(h, lease, run::In::Item(item)),
+                Out::Refused(lease, refusal) => {
+                    self.lease_in(h, lease, run::In::Submitted(Err(refusal)));
+                }
                 Out::Event(event) => self.engine_event(h, engine, event),
-                Out::Done(lease) => self.lease_done(h, lease),
+                Out::Done(lease) => self.job_done(h, lease),
                 copy @ (Out::Write { .. } | Out::Read { .. }) => self.begin_copy(h, engine, copy),
             }
         }
@@ -72,18 +64,21 @@ impl World {
     }
 
     fn engine_event(&mut self, h: usize, engine: EngineId, event: EngineEvent) {
-        let Some(live) = self.live(h) else { return };
-        let Some(found) = live.engines.get_mut(&engine) else { return };
+        let now = self.now;
+        let Some(found) = self.live(h).and_then(|live| live.engines.get_mut(&engine)) else {
+            return;
+        };
         match &event {
             EngineEvent::Load(load) => {
                 found.load = *load;
                 return; // the block manager ignores it
             }
-            EngineEvent::Died(_) => {
+            EngineEvent::Died(why) => {
                 found.alive = false;
                 found.life += 1;
-                let life = found.life;
-                self.timer(h, RESTART_AFTER, Timer::EngineUp(engine, life));
+                let (life, wait) = (found.life, found.backoff.after(now.since(found.up_since)));
+                self.timer(h, wait, Timer::EngineUp(engine, life));
+                self.end_runs(h, engine, why);
             }
             _ => {}
         }
@@ -91,10 +86,11 @@ impl World {
     }
 
     pub(crate) fn engine_up(&mut self, h: usize, engine: EngineId, life: u32) {
+        let now = self.now;
         let Some(live) = self.live(h) else { return };
         let Some(found) = live.engines.get_mut(&engine) else { return };
         if found.life == life {
-            found.alive = true;
+            (found.alive, found.up_since) = (true, now);
             found.load = found.machine.load();
             self.mail(h, Mail::Store(Box::new(kvstore::In::EngineUp(engine))));
         }
@@ -154,29 +150,10 @@ impl World {
     /// What the heartbeat says of the engines: their own load, and what waits for them here.
     pub(crate) fn engine_reports(&mut self, h: usize) -> Vec<EngineReport> {
         let Some(live) = self.live(h) else { return Vec::new() };
-        let waiting = live.runs.values().filter(|run| run.is_waiting());
-        let (requests, tokens) = waiting.fold((0u32, 0u32), |(requests, tokens), run| {
-            (requests + 1, tokens.saturating_add(run.uncached()))
-        });
-        let report = |(id, engine): (&EngineId, &crate::host::EngineBox)| {
-            let mut load = engine.load;
-            load.waiting = load.waiting.saturating_add(requests);
-            load.prefill_tokens = load.prefill_tokens.saturating_add(tokens);
-            let spec = engine.machine.spec();
-            load.total_blocks = spec.slots;
-            EngineReport {
-                engine: *id,
-                kind: spec.kind.clone(),
-                model: spec.model.clone(),
-                routing: crate::host::routing_id(),
-                card: BlobDigest([0; 32]),
-                storage: spec.storage.id(),
-                block_bytes: spec.storage.block_bytes,
-                block_tokens: spec.storage.block_tokens,
-                context: spec.context,
-                load,
-            }
+        let report = |engine: &crate::host::EngineBox| {
+            let load = live.admission.stats().add_to(engine.load);
+            engine.machine.spec().report(BlobDigest([0; 32]), load)
         };
-        live.engines.iter().filter(|(_, engine)| engine.alive).map(report).collect()
+        live.engines.values().filter(|engine| engine.alive).map(report).collect()
     }
 }

@@ -1,17 +1,17 @@
 //! One simulated machine: what survives a crash, and what runs on it now.
 
-use crate::ask::Ask;
+use crate::ask::Asking;
 use crate::blocks::{Fetching, Lending};
 use crate::disk::Medium;
 use crate::dram::Dram;
 use crate::mail::Part;
 use crate::net::StreamId;
-use crate::run::Run;
+use crate::run::{Running, Ticket};
 use crate::scenario::{Scenario, ScenarioError};
 use crate::topic::Seen;
 use protocol::event::{Contact, EngineLoad};
-use protocol::hash::{HASH_VERSION, PrefixHash, RoutingNamespace, Token};
-use protocol::id::{EngineId, Incarnation, NodeId, RequestId};
+use protocol::hash::{HASH_VERSION, RoutingNamespace, Token};
+use protocol::id::{EngineId, Incarnation, NodeId};
 use protocol::op::{EngineSpec, LeaseId, OpId, ReadId};
 use protocol::sign::Keypair;
 use protocol::time::{Span, Time};
@@ -19,6 +19,8 @@ use protocol::trust::{MemberCert, UnixTime, cluster_of};
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use wiring::Backoff;
+use wiring::request::Context;
 
 /// Name of the model that every engine serves.
 pub(crate) const MODEL: &str = "sim";
@@ -34,10 +36,14 @@ pub(crate) const WALL_START: u64 = 1_000_000;
 pub(crate) enum Role {
     /// Gossip with that host.
     Gossip(usize),
-    /// The prompt that this entry node had served there.
-    Ask(RequestId),
-    /// A prompt that is served here; none before its first frame.
-    Run(Option<u64>),
+    /// An attempt of this request runs there.
+    Ask(u64),
+    /// This attempt runs here.
+    Run(Ticket),
+    /// This request runs here for an entry node, in the last release's wire version.
+    OnBehalf(u64),
+    /// The last answer is sent.
+    Served,
     /// Blocks come from there.
     Fetch(OpId),
     /// Blocks are lent there; none before the first frame.
@@ -51,6 +57,8 @@ pub(crate) struct EngineBox {
     pub(crate) alive: bool,
     /// Grows with each restart: what was meant for an earlier process is not for this one.
     pub(crate) life: u32,
+    pub(crate) up_since: Time,
+    pub(crate) backoff: Backoff,
 }
 
 /// What a node measured of the way to another.
@@ -66,11 +74,9 @@ pub(crate) struct Way {
 
 /// A running process.
 pub(crate) struct Live {
-    pub(crate) incarnation: Incarnation,
     pub(crate) gossip: gossip::Gossip,
     pub(crate) router: router::Router,
-    pub(crate) index: router::IndexReader,
-    pub(crate) loads: router::Loads,
+    pub(crate) requests: Arc<Context>,
     pub(crate) store: kvstore::Store,
     pub(crate) state: state::State,
     pub(crate) admission: router::admission::Queue,
@@ -80,10 +86,12 @@ pub(crate) struct Live {
     pub(crate) mail_at: BTreeMap<Part, Time>,
     pub(crate) ticks: BTreeMap<Part, Time>,
     pub(crate) roles: BTreeMap<StreamId, Role>,
-    pub(crate) asks: BTreeMap<RequestId, Ask>,
-    pub(crate) runs: BTreeMap<u64, Run>,
-    pub(crate) run_of_lease: BTreeMap<LeaseId, u64>,
-    pub(crate) run_of_request: BTreeMap<RequestId, u64>,
+    pub(crate) asks: BTreeMap<u64, Asking>,
+    pub(crate) runs: BTreeMap<Ticket, Running>,
+    /// Leases that are asked for or held. A job's lease can outlive its attempt.
+    pub(crate) leases: BTreeMap<LeaseId, Ticket>,
+    /// It drains, and stops then at the latest.
+    pub(crate) drains_until: Option<Time>,
     pub(crate) fetches: BTreeMap<OpId, Fetching>,
     pub(crate) lendings: BTreeMap<ReadId, Lending>,
     pub(crate) roster: BTreeMap<NodeId, usize>,
@@ -91,19 +99,13 @@ pub(crate) struct Live {
     pub(crate) links: BTreeMap<NodeId, u32>,
     pub(crate) ways: BTreeMap<NodeId, Way>,
     pub(crate) owed_bytes: u64,
-    pub(crate) seeds: u64,
     /// Of the topic.
     pub(crate) seen: Seen,
     last: u64,
 }
 
 impl Live {
-    /// Names and length of an asked prompt.
-    pub(crate) fn prefix_of(&self, id: &RequestId) -> Option<(Arc<Vec<PrefixHash>>, u32)> {
-        self.asks.get(id).map(Ask::prefix)
-    }
-
-    /// A fresh number for a run, lease or read of this life.
+    /// A fresh number for a request or a read of this life.
     pub(crate) fn next(&mut self) -> u64 {
         self.last += 1;
         self.last
@@ -183,11 +185,6 @@ pub(crate) fn routing() -> RoutingNamespace {
     }
 }
 
-/// Digest of the namespace, as reports of engines name it.
-pub(crate) fn routing_id() -> [u8; 32] {
-    *blake3::hash(&protocol::wire::encode(&routing()).unwrap_or_default()).as_bytes()
-}
-
 /// What engine number `engine` of every node is.
 pub(crate) fn spec(scenario: &Scenario, engine: EngineId) -> EngineSpec {
     let c = &scenario.cluster;
@@ -255,7 +252,9 @@ pub(crate) fn boot(
         let config = mock::Config { seed, ..engine_config(scenario, *engine) };
         let machine = mock::Engine::new(config).map_err(|error| wrong(&error))?;
         let load = machine.load();
-        engines.insert(*engine, EngineBox { machine, load, alive: true, life: 0 });
+        let (up_since, backoff) = (now, Backoff::default());
+        engines
+            .insert(*engine, EngineBox { machine, load, alive: true, life: 0, up_since, backoff });
     }
     let buggify = c.buggify.then_some(seed);
     let store = kvstore::Store::new(kvstore::Config {
@@ -276,9 +275,10 @@ pub(crate) fn boot(
         buggify,
         ..router::Config::new(keypair.node(), incarnation)
     });
+    let requests =
+        Context::new((keypair.node(), incarnation), (index, loads), scenario.policy(), seed);
     let admission = router::admission::Queue::new(admission(scenario));
     Ok(Live {
-        incarnation,
         gossip: gossip::Gossip::new(
             gossip::Config {
                 version,
@@ -288,8 +288,7 @@ pub(crate) fn boot(
             now,
         ),
         router,
-        index,
-        loads,
+        requests: Arc::new(requests),
         store,
         state: state::State::new(state::Config::new(keypair.node(), incarnation), now, records),
         admission,
@@ -300,15 +299,14 @@ pub(crate) fn boot(
         roles: BTreeMap::new(),
         asks: BTreeMap::new(),
         runs: BTreeMap::new(),
-        run_of_lease: BTreeMap::new(),
-        run_of_request: BTreeMap::new(),
+        leases: BTreeMap::new(),
+        drains_until: None,
         fetches: BTreeMap::new(),
         lendings: BTreeMap::new(),
         roster: BTreeMap::new(),
         links: BTreeMap::new(),
         ways: BTreeMap::new(),
         owed_bytes: 0,
-        seeds: seed,
         seen: Seen::default(),
         last: 0,
     })

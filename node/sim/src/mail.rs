@@ -1,6 +1,7 @@
 //! What happens to a node, and in which of its parts.
 
 use crate::net::{Side, StreamId};
+use crate::run::Ticket;
 use protocol::block::SlotRef;
 use protocol::disk::{DiskEvent, DiskOp};
 use protocol::id::{EngineId, RequestId};
@@ -60,10 +61,9 @@ pub(crate) enum Mail {
     Disk(Box<DiskOp>),
     /// The disk has an answer, with bytes for a DRAM slot.
     DiskAnswer(Box<DiskEvent>, Option<(SlotRef, Vec<u8>)>),
-    /// A lease, with the life of the engine in which it was given.
-    Granted(Box<Grant>, u32),
+    Granted(Box<Grant>),
     Refused(LeaseId, Refusal),
-    Admitted(RequestId, Result<(), Refusal>),
+    Admitted(Ticket, Result<(), Refusal>),
     ReadGranted(ReadId, Vec<Readable>),
 }
 
@@ -89,14 +89,16 @@ impl Mail {
 /// What a timer of a node's tasks is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Timer {
-    /// A refused lease is asked for again.
-    Lease(u64),
+    /// The deadline of a request.
+    Ask(u64),
+    /// The deadline of an attempt.
+    Run(Ticket),
     /// A fetch's time is over.
     Fetch(OpId),
     /// A lent block is wanted no longer.
     Lend(ReadId),
-    /// A connection for a prompt could not be made.
-    Unreached(RequestId),
+    /// A connection for the attempt of a request could not be made.
+    Unreached(u64, u64),
     /// Likewise for a fetch.
     Unfetched(OpId),
     /// An engine's supervisor starts it again.

@@ -18,6 +18,8 @@ use protocol::wire::state::StateFrame;
 use router::admission;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
+use wiring::request::ask;
 
 /// A bug that can be planted. Each names the checkers of which one must find it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -68,11 +70,15 @@ pub enum Plant {
     DenyRecord,
     /// A node whose peers are silent says that there is no such record.
     GuessAbsent,
+    /// A stream goes on from one token too early.
+    RepeatToken,
+    /// An attempt that its request has left stays open.
+    AttemptLeftOpen,
 }
 
 impl Plant {
     /// All of them.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 25] = [
         Self::SlotTwice,
         Self::OldGeneration,
         Self::NeverRelease,
@@ -96,6 +102,8 @@ impl Plant {
         Self::WrongRecord,
         Self::DenyRecord,
         Self::GuessAbsent,
+        Self::RepeatToken,
+        Self::AttemptLeftOpen,
     ];
 
     /// The checkers of which one must find it.
@@ -107,7 +115,8 @@ impl Plant {
             Self::FalseDeath => &["members"],
             Self::EvictPinned => &["pins"],
             Self::DropFinished => &["liveness", "answers"],
-            Self::AnswerTwice | Self::WrongToken => &["answers"],
+            Self::AnswerTwice | Self::WrongToken | Self::RepeatToken => &["answers"],
+            Self::AttemptLeftOpen => &["attempts"],
             Self::Miscount => &["accounts"],
             Self::SkipDigest => &["bytes", "answers"],
             Self::TrustDram => &["bytes", "answers"],
@@ -142,6 +151,10 @@ impl Plant {
             Self::EvictPinned => scenario.workload.pins = 1.0,
             Self::AckUnwritten => scenario.faults.crashes_per_minute = 20.0,
             Self::KeepIncarnation => scenario.faults.crashes_per_minute = 20.0,
+            Self::RepeatToken => {
+                scenario.workload.output_tokens = 200;
+                scenario.faults.drains_per_minute = 60.0;
+            }
             Self::Starve => {
                 scenario.nodes = 2;
                 scenario.seconds = 12;
@@ -294,8 +307,24 @@ impl World {
                 }
                 vec![StreamItem::Started(started)]
             }
-            item @ (StreamItem::Failed(_) | StreamItem::Logprobs(_)) => vec![item],
+            item => vec![item],
         }
+    }
+
+    pub(crate) fn plant_ask(&mut self, mut out: Vec<ask::Out>) -> Vec<ask::Out> {
+        out.retain_mut(|effect| match effect {
+            ask::Out::Close => !self.planted.strikes(Plant::AttemptLeftOpen, 10, 1),
+            ask::Out::Open(next)
+                if next.resumed > 0 && self.planted.strikes(Plant::RepeatToken, 1, u64::MAX) =>
+            {
+                next.resumed -= 1;
+                Arc::make_mut(&mut next.prompt.tokens).pop();
+                next.prompt.prefix = Arc::new(self.key.chain(&[], &next.prompt.tokens));
+                true
+            }
+            _ => true,
+        });
+        out
     }
 
     pub(crate) fn plant_flips_transit(&mut self) -> bool {

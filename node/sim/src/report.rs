@@ -53,6 +53,8 @@ fn figures(world: &World) -> BTreeMap<String, f64> {
         ("clients_vanished", f.vanished),
         ("places_replaced", f.replaced),
         ("sequences_resumed", f.resumed),
+        ("streams_broken", f.broken),
+        ("drains", f.drains),
         ("blocks_fetched", f.verified),
         ("blocks_corrupt", f.corrupt),
         ("crashes", f.crashes),

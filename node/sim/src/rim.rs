@@ -10,6 +10,7 @@ use protocol::time::Span;
 use protocol::wire::gossip::{Direct, Published};
 use protocol::wire::{decode, encode};
 use std::sync::Arc;
+use wiring::request::{ask, run};
 
 /// A host that answers nothing is given up after so long.
 pub(crate) const CONNECT_WITHIN: Span = Span::secs(3);
@@ -58,9 +59,15 @@ impl World {
             *links += 1;
             // As with libp2p, the first connection to a peer and the end of the last one are told.
             if *links == 1 {
-                self.mail(h, Mail::Gossip(Box::new(gossip::In::Connected(id))));
+                self.tell_link(h, id, true);
             }
         }
+    }
+
+    fn tell_link(&mut self, h: usize, peer: NodeId, up: bool) {
+        let (gossip, router) = wiring::link(peer, up);
+        self.mail(h, Mail::Gossip(Box::new(gossip)));
+        self.mail(h, Mail::Router(Box::new(router)));
     }
 
     /// Ends a stream under both of its ends; they notice after up to `within`.
@@ -105,13 +112,14 @@ impl World {
                 if *links > 0 {
                     return;
                 }
-                self.mail(h, Mail::Gossip(Box::new(gossip::In::Disconnected(id))));
+                self.tell_link(h, id, false);
             }
-            Role::Ask(request) => self.ask_lost(h, request),
-            Role::Run(Some(run)) => self.abandon_run(h, run),
+            Role::Ask(id) => self.ask_in(h, id, ask::In::Lost),
+            Role::Run(ticket) => self.run_in(h, ticket, run::In::Cancel),
+            Role::OnBehalf(id) => self.ask_in(h, id, ask::In::Cancel),
             Role::Fetch(op) => self.fetch_lost(h, op),
             Role::Lend(Some(read)) => self.end_lending(h, read),
-            Role::Run(None) | Role::Lend(None) => {}
+            Role::Served | Role::Lend(None) => {}
         }
     }
 
@@ -174,16 +182,16 @@ impl World {
         let Some(role) = self.role(h, stream) else { return self.first_frame(h, stream, frame) };
         match (role, frame) {
             (Role::Gossip(peer), Frame::Data { head, .. }) => self.gossip_frame(h, peer, &head),
-            (Role::Ask(request), Frame::Data { head, .. }) => {
-                self.answer_arrives(h, request, &head);
+            (Role::Ask(id), Frame::Data { head, .. }) => {
+                self.ask_in(h, id, decode(&head).map_or(ask::In::Lost, ask::In::Answer));
             }
             (Role::Fetch(op), Frame::Data { head, body }) => self.block_arrives(h, op, &head, body),
             (Role::Fetch(op), Frame::Fin) => self.fetch_ends(h, op, stream),
-            (Role::Ask(request), Frame::Fin) => {
-                self.reset_stream(h, stream);
-                self.ask_lost(h, request);
-            }
-            (Role::Gossip(_) | Role::Run(_) | Role::Lend(_), _) => {}
+            (Role::Ask(id), Frame::Fin) => self.ask_in(h, id, ask::In::Lost),
+            (
+                Role::Gossip(_) | Role::Run(_) | Role::OnBehalf(_) | Role::Served | Role::Lend(_),
+                _,
+            ) => {}
         }
     }
 

@@ -1,187 +1,243 @@
-//! A placed request on the node that serves it: admission, lease, engine. The same steps as a real
-//! node's.
+//! Drives [`Run`], one attempt on its serving node.
 
 use crate::host::Role;
-use crate::mail::{Mail, Timer};
-use crate::net::{Frame, Side, StreamId};
+use crate::mail::{Event, Mail, Timer};
+use crate::net::{Frame, Kind, Side, StreamId};
 use crate::world::World;
-use kvstore::{In, Prepare};
 use protocol::id::{EngineId, RequestId};
 use protocol::machine::Machine;
-use protocol::op::{Grant, LeaseId};
-use protocol::plan::Placed;
-use protocol::prompt::{FinishReason, Prompt, PromptSources, Refusal, StreamItem};
-use protocol::time::{Span, Time};
+use protocol::op::{Grant, Kv, LeaseId};
+use protocol::prompt::Refusal;
+use protocol::time::Time;
 use protocol::wire::encode;
-use protocol::wire::serve::{ServeAnswer, ServeAsk};
+use protocol::wire::handshake::VERSION;
+use protocol::wire::serve::{ServeAnswer, ServeAsk, ServeRequest};
 use router::admission;
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use wiring::request::run::{self, In, Out};
+use wiring::request::{Run, ask};
 
-/// Longest wait for slots of a request that was admitted.
-const SLOTS_WITHIN: Span = Span::secs(600);
-/// Items on their way before the engine pauses a sequence, and when it goes on.
+/// Answers on their way to an entry node before the engine pauses their sequence.
 const STREAM_ITEMS: usize = 64;
 
-/// Where a run's items go.
+/// An attempt's name on its serving node.
+pub(crate) type Ticket = RequestId;
+
+/// Where an attempt's answers go.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Sink {
-    /// To a request that came in here.
-    Ask(RequestId),
+    /// To a request on this node.
+    Ask(u64),
     /// To the entry node.
     Stream(StreamId),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
-    /// In the queue.
-    Waiting,
-    /// Asks for slots, since then.
-    Leasing(Time),
-    /// The engine has it.
-    Running,
-    /// All is said, or nobody listens; the engine may still let go of its slots.
-    Over,
-}
-
-/// See the module's text.
-pub(crate) struct Run {
-    prompt: Prompt,
-    placed: Placed,
+/// An attempt on its serving node.
+#[derive(Debug)]
+pub(crate) struct Running {
+    run: Run,
     sink: Sink,
-    state: State,
     arrived: Time,
-    /// The lease that it asks for or has.
-    lease: Option<LeaseId>,
-    /// Leases whose guard has not dropped: they keep its place in the running window.
-    guards: BTreeSet<LeaseId>,
-    /// Length of the prompt as it came, and the most tokens that were asked for.
-    asked: usize,
-    max_tokens: u32,
-    first: Option<PromptSources>,
-    before: u32,
+    /// The lease of its job, once the engine has that.
+    job: Option<LeaseId>,
     blocked: bool,
 }
 
-impl Run {
-    pub(crate) fn engine(&self) -> EngineId {
-        self.placed.plan.prefill.engine
-    }
-
-    /// For the report of a failure.
-    pub(crate) fn words(&self) -> String {
-        let (state, lease, guards) = (self.state, self.lease, &self.guards);
-        format!(
-            "{:?} {state:?} {lease:?} guards {guards:?}, blocked: {}",
-            self.prompt.id, self.blocked
-        )
-    }
-
-    pub(crate) fn is_waiting(&self) -> bool {
-        self.state == State::Waiting
-    }
-
-    pub(crate) fn is_over(&self) -> bool {
-        self.state == State::Over
-    }
-
-    pub(crate) fn uncached(&self) -> u32 {
-        self.placed.plan.estimate.computed_tokens
-    }
-}
-
 impl World {
-    /// A stream brings a prompt that was placed here.
+    fn running(&mut self, h: usize, ticket: Ticket) -> Option<&mut Running> {
+        self.live(h)?.runs.get_mut(&ticket)
+    }
+
+    /// A stream brings an attempt that was placed here.
     pub(crate) fn serve_arrives(&mut self, h: usize, stream: StreamId, bytes: &[u8]) {
         let opener = self.net.stream(stream).map_or(h, |stream| stream.host(Side::Opener).0);
         let version = self.version(h).min(self.version(opener));
         let Ok(ServeAsk { request, .. }) = ServeAsk::decode(bytes, version) else {
             return self.watch.found("wire", h, "a prompt cannot be decoded in the agreed version");
         };
-        let Some(live) = self.live(h) else { return };
-        live.roles.insert(stream, Role::Run(None));
-        if !request.bounced
-            && let Some(load) = self.overloaded(h, &request.placed)
-        {
-            return self.answer(h, stream, &ServeAnswer::Bounced(load));
+        if version < VERSION {
+            return self.serve_on_behalf(h, stream, request);
         }
-        match self.start_run(h, request.prompt, request.placed, Sink::Stream(stream)) {
-            Ok(run) => {
-                if let Some(live) = self.live(h) {
-                    live.roles.insert(stream, Role::Run(Some(run)));
-                }
+        match self.start_run(h, request, Sink::Stream(stream), true) {
+            Ok(ticket) => {
+                self.live(h).map(|live| live.roles.insert(stream, Role::Run(ticket)));
             }
-            Err(refusal) => self.answer(h, stream, &ServeAnswer::Refused(refusal)),
+            Err(answer) => self.answer(h, stream, &answer),
         }
     }
 
-    /// The load of the placed engine when it is much busier than the chooser believed.
-    fn overloaded(&mut self, h: usize, placed: &Placed) -> Option<protocol::event::EngineLoad> {
-        let engine = placed.plan.prefill.engine;
-        let report = self.engine_reports(h).into_iter().find(|report| report.engine == engine)?;
-        router::should_bounce(&placed.plan.estimate, &report.load).then_some(report.load)
-    }
-
-    fn answer(&mut self, h: usize, stream: StreamId, answer: &ServeAnswer) {
+    /// Sends an answer to the entry node.
+    pub(crate) fn answer(&mut self, h: usize, stream: StreamId, answer: &ServeAnswer) {
         let head = encode(answer).unwrap_or_default();
-        let last = !matches!(answer, ServeAnswer::Item(item) if !is_last(item));
         self.send(h, stream, Frame::Data { head, body: Vec::new() });
-        if last {
+        let waiting = self.net.stream(stream).and_then(|s| Some(s.waiting(s.side_of(h)?.other())));
+        if answer.is_last() {
             self.send(h, stream, Frame::Fin);
-            if let Some(live) = self.live(h) {
-                live.roles.insert(stream, Role::Run(None));
-            }
+            self.live(h).map(|live| live.roles.insert(stream, Role::Served));
+        } else if waiting.is_some_and(|waiting| waiting >= STREAM_ITEMS) {
+            self.block_sender(h, stream, true);
         }
     }
 
-    /// Starts a placed prompt on this node: it enters the queue.
+    /// A frame was taken from a stream: a sender that waited for room may go on.
+    pub(crate) fn let_sender_go_on(&mut self, stream: StreamId, side: Side) {
+        let Some(found) = self.net.stream(stream) else { return };
+        if found.kind == Kind::Serve && found.waiting(side) == STREAM_ITEMS / 2 {
+            self.block_sender(found.host(side.other()).0, stream, false);
+        }
+    }
+
+    fn block_sender(&mut self, h: usize, stream: StreamId, blocked: bool) {
+        match self.role(h, stream) {
+            Some(Role::Run(ticket)) => self.block_run(h, ticket, blocked),
+            Some(Role::OnBehalf(id)) => self.block_ask(h, id, blocked),
+            _ => {}
+        }
+    }
+
+    /// Takes an attempt or sends it back. `forwarded` says that another node placed it.
     pub(crate) fn start_run(
         &mut self,
         h: usize,
-        prompt: Prompt,
-        placed: Placed,
+        request: ServeRequest,
         sink: Sink,
-    ) -> Result<u64, Refusal> {
-        let now = self.now;
-        let context = self.scenario.cluster.context;
-        let me = self.hosts.get(h).map(|host| host.id);
-        let target = placed.plan.prefill;
-        let Some(live) = self.live(h) else { return Err(Refusal::Gone) };
-        if me != Some(target.node) || target.incarnation != live.incarnation {
-            return Err(Refusal::Gone);
+        forwarded: bool,
+    ) -> Result<Ticket, ServeAnswer> {
+        let (now, key, mut out) = (self.now, self.key.clone(), Vec::new());
+        let mut reports = self.engine_reports(h).into_iter();
+        let report = reports.find(|report| report.engine == request.placed.plan.prefill.engine);
+        let (report, live) = report.zip(self.live(h)).ok_or(ServeAnswer::Refused(Refusal::Gone))?;
+        let engine = run::Engine {
+            context: report.context,
+            owns_kv: false,
+            load: forwarded.then_some(report.load),
+            draining: live.drains_until.is_some(),
+            key,
+        };
+        let run = Run::start(live.requests.clone(), request, engine, now, &mut out)?;
+        let ticket = run.ticket();
+        live.runs.insert(ticket, Running { run, sink, arrived: now, job: None, blocked: false });
+        self.run_out(h, ticket, out);
+        Ok(ticket)
+    }
+
+    pub(crate) fn run_in(&mut self, h: usize, ticket: Ticket, input: In) {
+        let (now, mut out) = (self.now, Vec::new());
+        let Some(running) = self.running(h, ticket) else { return };
+        running.run.handle(now, input, &mut out);
+        if let Some(at) = running.run.deadline() {
+            self.plan_for(h, at, Event::Timer(Timer::Run(ticket)));
         }
-        if !live.engines.contains_key(&target.engine) {
-            return Err(Refusal::Gone);
+        self.run_out(h, ticket, out);
+    }
+
+    pub(crate) fn run_tick(&mut self, h: usize, ticket: Ticket) {
+        let (now, mut out) = (self.now, Vec::new());
+        self.running(h, ticket).into_iter().for_each(|running| running.run.tick(now, &mut out));
+        self.run_out(h, ticket, out);
+    }
+
+    /// Something for the attempt that holds a lease, or asked for it.
+    pub(crate) fn lease_in(&mut self, h: usize, lease: LeaseId, input: In) {
+        let Some(live) = self.live(h) else { return };
+        let ticket = match input {
+            In::Leased(Err(_)) => live.leases.remove(&lease),
+            _ => live.leases.get(&lease).copied(),
+        };
+        if let Some(ticket) = ticket {
+            self.run_in(h, ticket, input);
         }
-        let tokens = u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX);
-        if tokens >= context || tokens == 0 {
-            return Err(Refusal::TooLong { tokens, limit: context.saturating_sub(1) });
+    }
+
+    fn run_out(&mut self, h: usize, ticket: Ticket, out: Vec<Out>) {
+        let Some(running) = self.running(h, ticket) else { return };
+        let (sink, engine, job) = (running.sink, running.run.engine(), running.job);
+        if running.run.is_over() {
+            self.live(h).map(|live| live.runs.remove(&ticket));
         }
-        let arrival = admission::Arrival {
-            id: prompt.id,
-            strict: prompt.hints.strict_priority,
+        for effect in out {
+            match (effect, sink) {
+                (Out::Enqueue(arrival), _) => {
+                    self.mail(h, Mail::Admission(admission::In::Arrive(arrival)));
+                }
+                (Out::Leave(ticket), _) => {
+                    self.mail(h, Mail::Admission(admission::In::Cancel(ticket)));
+                }
+                (Out::Lease(prepare), _) => {
+                    self.live(h).map(|live| live.leases.insert(prepare.lease, ticket));
+                    self.mail(h, Mail::Store(Box::new(kvstore::In::Prepare(prepare))));
+                }
+                (Out::Release(lease), _) => {
+                    self.release(h, lease);
+                }
+                (Out::Store(input), _) => self.mail(h, Mail::Store(Box::new(input))),
+                (Out::Submit(Kv::Slots(grant)), _) => self.submit(h, ticket, grant),
+                (Out::Submit(Kv::Own { .. }), _) => {
+                    self.watch.found("slots", h, "a job has no lease");
+                }
+                (Out::Abort, _) => {
+                    job.into_iter()
+                        .for_each(|job| self.tell_engine(h, engine, mock::In::Gone(job)));
+                }
+                (Out::Answer(answer), Sink::Ask(id)) => self.ask_in(h, id, ask::In::Answer(answer)),
+                (Out::Answer(answer), Sink::Stream(stream)) => self.answer(h, stream, &answer),
+            }
+        }
+    }
+
+    fn submit(&mut self, h: usize, ticket: Ticket, grant: Grant) {
+        let Some(running) = self.running(h, ticket) else { return };
+        running.job = Some(grant.lease);
+        let (engine, blocked, lease) = (running.run.engine(), running.blocked, grant.lease);
+        let ServeRequest { prompt, placed, resumed, .. } = running.run.request();
+        let job = mock::Job {
+            request: prompt.id,
+            grant,
+            prompt: prompt.tokens.clone(),
+            sampling: prompt.sampling,
+            limits: prompt.limits.clone(),
             priority: prompt.hints.priority,
-            uncached: placed.plan.estimate.computed_tokens,
+            arrived: running.arrived,
+            serving_node: placed.plan.prefill.node,
+            script: None,
+            resumed: *resumed,
         };
-        let id = live.next();
-        live.run_of_request.insert(prompt.id, id);
-        let run = Run {
-            asked: prompt.tokens.len(),
-            max_tokens: prompt.limits.max_tokens,
-            prompt,
-            placed,
-            sink,
-            state: State::Waiting,
-            arrived: now,
-            lease: None,
-            guards: BTreeSet::new(),
-            first: None,
-            before: 0,
-            blocked: false,
+        self.tell_engine(h, engine, mock::In::Submit(Box::new(job)));
+        if blocked {
+            self.tell_engine(h, engine, mock::In::Blocked(lease, true));
+        }
+        self.run_in(h, ticket, In::Submitted(Ok(())));
+    }
+
+    fn release(&mut self, h: usize, lease: LeaseId) -> Option<Ticket> {
+        self.mail(h, Mail::Store(Box::new(kvstore::In::Released(lease))));
+        self.live(h)?.leases.remove(&lease)
+    }
+
+    /// The engine can write to no slot of the job any more: its lease and its batch slot end.
+    pub(crate) fn job_done(&mut self, h: usize, lease: LeaseId) {
+        if let Some(ticket) = self.release(h, lease) {
+            self.mail(h, Mail::Admission(admission::In::Cancel(ticket)));
+        }
+    }
+
+    /// Tells the attempts on an engine that it died.
+    pub(crate) fn end_runs(&mut self, h: usize, engine: EngineId, why: &str) {
+        let Some(live) = self.live(h) else { return };
+        let on_it = live.runs.iter().filter(|(_, running)| running.run.engine() == engine);
+        for ticket in on_it.map(|(ticket, _)| *ticket).collect::<Vec<Ticket>>() {
+            self.run_in(h, ticket, In::EngineDied(why.to_owned()));
+        }
+    }
+
+    /// An attempt's reader is slow, or reads again.
+    pub(crate) fn block_run(&mut self, h: usize, ticket: Ticket, blocked: bool) {
+        let Some(running) = self.running(h, ticket).filter(|run| run.blocked != blocked) else {
+            return;
         };
-        live.runs.insert(id, run);
-        self.mail(h, Mail::Admission(admission::In::Arrive(arrival)));
-        Ok(id)
+        running.blocked = blocked;
+        let (engine, job) = (running.run.engine(), running.job);
+        job.into_iter()
+            .for_each(|job| self.tell_engine(h, engine, mock::In::Blocked(job, blocked)));
     }
 
     pub(crate) fn admission_in(&mut self, h: usize, input: admission::In) {
@@ -190,302 +246,13 @@ impl World {
         let Some(live) = self.live(h) else { return };
         let mut out = Vec::new();
         live.admission.handle(now, input, &mut out);
-        let out = self.plant_admission(h, out);
-        for effect in out {
+        for effect in self.plant_admission(h, out) {
             self.watch_admission_out(h, &effect);
-            let (request, answer) = match effect {
-                admission::Out::Admit(request) => (request, Ok(())),
-                admission::Out::Refuse(request, refusal) => (request, Err(refusal)),
+            let (ticket, answer) = match effect {
+                admission::Out::Admit(ticket) => (ticket, Ok(())),
+                admission::Out::Refuse(ticket, refusal) => (ticket, Err(refusal)),
             };
-            self.mail(h, Mail::Admitted(request, answer));
+            self.mail(h, Mail::Admitted(ticket, answer));
         }
     }
-
-    /// The queue has an answer.
-    pub(crate) fn admitted(&mut self, h: usize, request: RequestId, answer: Result<(), Refusal>) {
-        let now = self.now;
-        let Some(live) = self.live(h) else { return };
-        let Some(id) = live.run_of_request.get(&request).copied() else { return };
-        let Some(run) = live.runs.get_mut(&id).filter(|run| run.is_waiting()) else { return };
-        match answer {
-            Ok(()) => {
-                run.state = State::Leasing(now);
-                self.ask_for_slots(h, id);
-            }
-            Err(refusal) => self.run_failed(h, id, refusal),
-        }
-    }
-
-    /// Asks the block manager for slots.
-    pub(crate) fn ask_for_slots(&mut self, h: usize, id: u64) {
-        let key = self.key.clone();
-        let Some(live) = self.live(h) else { return };
-        let lease = LeaseId(live.next());
-        let Some(run) = live.runs.get_mut(&id) else { return };
-        if !matches!(run.state, State::Leasing(_)) {
-            return;
-        }
-        run.lease = Some(lease);
-        run.guards.insert(lease);
-        let prompt = &run.prompt;
-        let prepare = Prepare {
-            lease,
-            engine: run.engine(),
-            tenant: prompt.tenant.clone(),
-            session: prompt.session.clone(),
-            key,
-            prefix: prompt.prefix.clone(),
-            prompt_tokens: u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX),
-            max_tokens: prompt.limits.max_tokens,
-            sources: run.placed.plan.sources.clone(),
-            claims: prompt.hints.claims.clone(),
-            priority: prompt.hints.priority,
-        };
-        live.run_of_lease.insert(lease, id);
-        self.mail(h, Mail::Store(Box::new(In::Prepare(Box::new(prepare)))));
-    }
-
-    pub(crate) fn lease_granted(&mut self, h: usize, grant: Grant, engine_life: u32) {
-        let lease = grant.lease;
-        let me = self.hosts.get(h).map(|host| host.id);
-        let Some(live) = self.live(h) else { return };
-        let id = live.run_of_lease.get(&lease).copied();
-        let waits = |run: &&mut Run| run.lease == Some(lease) && !run.is_over();
-        let Some(run) = id.and_then(|id| live.runs.get_mut(&id)).filter(waits) else {
-            // The request went away between asking and answer.
-            return self.mail(h, Mail::Store(Box::new(In::Released(lease))));
-        };
-        let Some(me) = me else { return };
-        run.state = State::Running;
-        let engine = run.engine();
-        let resumed = run.prompt.tokens.len() - run.asked;
-        let job = mock::Job {
-            request: run.prompt.id,
-            grant,
-            prompt: run.prompt.tokens.clone(),
-            sampling: run.prompt.sampling,
-            limits: run.prompt.limits.clone(),
-            priority: run.prompt.hints.priority,
-            arrived: run.arrived,
-            serving_node: me,
-            script: None,
-            resumed: u32::try_from(resumed).unwrap_or(u32::MAX),
-        };
-        let now_life = live.engines.get(&engine).filter(|found| found.alive).map(|f| f.life);
-        if now_life != Some(engine_life) {
-            return self.job_died(h, lease); // a submission to it fails
-        }
-        self.mail(h, Mail::Engine(engine, engine_life, Box::new(mock::In::Submit(Box::new(job)))));
-        self.mail(h, Mail::Store(Box::new(In::Submitted(lease))));
-    }
-
-    pub(crate) fn lease_refused(&mut self, h: usize, lease: LeaseId, refusal: Refusal) {
-        let now = self.now;
-        let Some(live) = self.live(h) else { return };
-        let Some(id) = live.run_of_lease.get(&lease).copied() else { return };
-        let Some(run) = live.runs.get_mut(&id).filter(|run| run.lease == Some(lease)) else {
-            return;
-        };
-        let State::Leasing(since) = run.state else { return };
-        run.lease = None;
-        self.drop_guard(h, lease);
-        match refusal {
-            Refusal::Busy { retry_after } if now.since(since) < SLOTS_WITHIN => {
-                self.timer(h, retry_after, Timer::Lease(id));
-            }
-            refusal => self.run_failed(h, id, refusal),
-        }
-    }
-
-    /// The lease's guard drops: its release follows what the engine has told before.
-    fn drop_guard(&mut self, h: usize, lease: LeaseId) {
-        let Some(live) = self.live(h) else { return };
-        let id = live.run_of_lease.remove(&lease);
-        if let Some(run) = id.and_then(|id| live.runs.get_mut(&id)) {
-            run.guards.remove(&lease);
-        }
-        self.mail(h, Mail::Store(Box::new(In::Released(lease))));
-        if let Some(id) = id {
-            self.maybe_leave_window(h, id);
-        }
-    }
-
-    /// The engine can write to no slot of the lease any more.
-    pub(crate) fn lease_done(&mut self, h: usize, lease: LeaseId) {
-        self.drop_guard(h, lease);
-    }
-
-    /// The engine does not take the job.
-    pub(crate) fn job_refused(&mut self, h: usize, lease: LeaseId, refusal: Refusal) {
-        self.job_failed(h, lease, refusal);
-    }
-
-    /// The engine died before it took the job.
-    pub(crate) fn job_died(&mut self, h: usize, lease: LeaseId) {
-        self.drop_guard(h, lease);
-        self.job_failed(h, lease, Refusal::Failed("the engine died".into()));
-    }
-
-    fn job_failed(&mut self, h: usize, lease: LeaseId, refusal: Refusal) {
-        let Some(live) = self.live(h) else { return };
-        let run = live.runs.iter().find(|(_, run)| run.lease == Some(lease));
-        let Some(id) = run.map(|(id, _)| *id) else { return };
-        self.run_failed(h, id, refusal);
-    }
-
-    /// An engine's item for the stream of a lease.
-    pub(crate) fn item_of_lease(&mut self, h: usize, lease: LeaseId, item: StreamItem) {
-        let Some(live) = self.live(h) else { return };
-        let Some(id) = live.run_of_lease.get(&lease).copied() else { return };
-        let Some(run) = live.runs.get_mut(&id) else { return };
-        if run.lease == Some(lease) && run.state == State::Running {
-            self.follow(h, id, item);
-        }
-    }
-
-    /// Passes an item on. A sequence that the engine gave up for want of room goes on from its tokens
-    /// so far as soon as there is room again.
-    fn follow(&mut self, h: usize, id: u64, item: StreamItem) {
-        let (now, key) = (self.now, self.key.clone());
-        let context = self.scenario.cluster.context as usize;
-        let Some(run) = self.live(h).and_then(|live| live.runs.get_mut(&id)) else { return };
-        let pass = match item {
-            StreamItem::Started(_) if run.first.is_some() => return,
-            StreamItem::Started(started) => {
-                run.first = Some(started.prompt);
-                StreamItem::Started(started)
-            }
-            StreamItem::Tokens(tokens) => {
-                Arc::make_mut(&mut run.prompt.tokens).extend(&tokens);
-                StreamItem::Tokens(tokens)
-            }
-            StreamItem::Finished(finish)
-                if finish.reason == FinishReason::ContextFull
-                    && run.prompt.tokens.len() + 1 < context =>
-            {
-                let so_far = run.prompt.tokens.len() - run.asked;
-                run.before = u32::try_from(so_far).unwrap_or(u32::MAX);
-                run.prompt.limits.max_tokens = run.max_tokens.saturating_sub(run.before).max(1);
-                let prefix = key.chain(&run.prompt.prefix, &run.prompt.tokens);
-                run.prompt.prefix = Arc::new(prefix);
-                run.lease = None;
-                run.state = State::Leasing(now);
-                self.watch.figures.resumed += 1;
-                return self.ask_for_slots(h, id);
-            }
-            StreamItem::Finished(mut finish) => {
-                finish.output_tokens = finish.output_tokens.saturating_add(run.before);
-                finish.prompt = run.first.unwrap_or(finish.prompt);
-                StreamItem::Finished(finish)
-            }
-            item @ (StreamItem::Failed(_) | StreamItem::Logprobs(_)) => item,
-        };
-        self.emit(h, id, pass);
-    }
-
-    /// Sends an item to whoever waits for it.
-    fn emit(&mut self, h: usize, id: u64, item: StreamItem) {
-        let Some(run) = self.live(h).and_then(|live| live.runs.get_mut(&id)) else { return };
-        let (sink, last) = (run.sink, is_last(&item));
-        if last {
-            run.state = State::Over;
-        }
-        match sink {
-            Sink::Ask(request) => self.ask_item(h, request, item),
-            Sink::Stream(stream) => {
-                self.answer(h, stream, &ServeAnswer::Item(item));
-                let waiting = self
-                    .net
-                    .stream(stream)
-                    .and_then(|s| Some(s.waiting(s.side_of(h)?.other())))
-                    .unwrap_or(0);
-                if waiting >= STREAM_ITEMS && !last {
-                    self.block_run(h, id, true);
-                }
-            }
-        }
-        if last {
-            self.maybe_leave_window(h, id);
-        }
-    }
-
-    /// Ends a run in failure: before its first item as a refusal, else in the stream.
-    fn run_failed(&mut self, h: usize, id: u64, refusal: Refusal) {
-        let Some(run) = self.live(h).and_then(|live| live.runs.get_mut(&id)) else { return };
-        if run.is_over() {
-            return;
-        }
-        if let (None, Sink::Stream(stream)) = (run.first, run.sink) {
-            run.state = State::Over;
-            self.answer(h, stream, &ServeAnswer::Refused(refusal));
-            return self.maybe_leave_window(h, id);
-        }
-        self.emit(h, id, StreamItem::Failed(refusal));
-    }
-
-    /// Nobody listens any more.
-    pub(crate) fn abandon_run(&mut self, h: usize, id: u64) {
-        let Some(live) = self.live(h) else { return };
-        let Some(run) = live.runs.get_mut(&id).filter(|run| !run.is_over()) else { return };
-        let before = run.state;
-        run.state = State::Over;
-        let (engine, lease) = (run.engine(), run.lease);
-        match (before, lease) {
-            (State::Running, Some(lease)) => self.tell_engine(h, engine, mock::In::Gone(lease)),
-            (State::Leasing(_), Some(lease)) => self.drop_guard(h, lease),
-            _ => {}
-        }
-        self.maybe_leave_window(h, id);
-    }
-
-    fn tell_engine(&mut self, h: usize, engine: EngineId, input: mock::In) {
-        let Some(live) = self.live(h) else { return };
-        if let Some(life) = live.engines.get(&engine).map(|engine| engine.life) {
-            self.mail(h, Mail::Engine(engine, life, Box::new(input)));
-        }
-    }
-
-    /// The ticket drops with the run and its last guard: its place in the window is free.
-    fn maybe_leave_window(&mut self, h: usize, id: u64) {
-        let Some(live) = self.live(h) else { return };
-        let Some(run) = live.runs.get(&id).filter(|run| run.is_over() && run.guards.is_empty())
-        else {
-            return;
-        };
-        let request = run.prompt.id;
-        live.runs.remove(&id);
-        if live.run_of_request.get(&request) == Some(&id) {
-            live.run_of_request.remove(&request);
-        }
-        self.mail(h, Mail::Admission(admission::In::Cancel(request)));
-    }
-
-    /// A run's reader is slow, or reads again.
-    pub(crate) fn block_run(&mut self, h: usize, id: u64, blocked: bool) {
-        let Some(run) = self.live(h).and_then(|live| live.runs.get_mut(&id)) else { return };
-        if run.blocked == blocked || run.is_over() {
-            return;
-        }
-        run.blocked = blocked;
-        let (engine, lease) = (run.engine(), run.lease);
-        if let Some(lease) = lease {
-            self.tell_engine(h, engine, mock::In::Blocked(lease, blocked));
-        }
-    }
-
-    /// A frame was taken from a stream: a run that waited for room may go on.
-    pub(crate) fn let_sender_go_on(&mut self, stream: StreamId, side: Side) {
-        let Some(found) = self.net.stream(stream) else { return };
-        if found.kind != crate::net::Kind::Serve || found.waiting(side) != STREAM_ITEMS / 2 {
-            return;
-        }
-        let (sender, _) = found.host(side.other());
-        if let Some(Role::Run(Some(run))) = self.role(sender, stream) {
-            self.block_run(sender, run, false);
-        }
-    }
-}
-
-fn is_last(item: &StreamItem) -> bool {
-    matches!(item, StreamItem::Finished(_) | StreamItem::Failed(_))
 }

@@ -21,6 +21,7 @@ use protocol::hash::{RoutingKey, tenant_salt};
 use protocol::machine::Machine;
 use protocol::time::{Span, Time};
 use std::collections::VecDeque;
+use wiring::request::{ask, run};
 use wiring::{Delivery, Effect, Input};
 
 /// Events kept for the report of a failure.
@@ -216,7 +217,11 @@ impl World {
             Event::Topic { from, bytes } => self.topic_arrives(h, from, &bytes),
             Event::Dialled { by } => self.connect(by, h),
             Event::Asked(prompt) => self.serve(h, *prompt),
-            Event::Left(request) => self.drop_ask(h, request),
+            Event::Left(request) => {
+                self.ask_of(h, request)
+                    .into_iter()
+                    .for_each(|id| self.ask_in(h, id, ask::In::Cancel));
+            }
             Event::Timer(timer) => self.timer_ends(h, timer),
             _ => {}
         }
@@ -236,19 +241,20 @@ impl World {
             Mail::CancelFetch(op) => self.end_fetch(h, op),
             Mail::Disk(op) => self.disk_op(h, *op),
             Mail::DiskAnswer(event, bytes) => self.disk_answers(h, *event, bytes),
-            Mail::Granted(grant, life) => self.lease_granted(h, *grant, life),
-            Mail::Refused(lease, refusal) => self.lease_refused(h, lease, refusal),
-            Mail::Admitted(request, answer) => self.admitted(h, request, answer),
+            Mail::Granted(grant) => self.lease_in(h, grant.lease, run::In::Leased(Ok(*grant))),
+            Mail::Refused(lease, refusal) => self.lease_in(h, lease, run::In::Leased(Err(refusal))),
+            Mail::Admitted(ticket, answer) => self.run_in(h, ticket, run::In::Admitted(answer)),
             Mail::ReadGranted(read, blocks) => self.read_granted(h, read, blocks),
         }
     }
 
     fn timer_ends(&mut self, h: usize, timer: Timer) {
         match timer {
-            Timer::Lease(run) => self.ask_for_slots(h, run),
+            Timer::Ask(id) => self.ask_tick(h, id),
+            Timer::Run(ticket) => self.run_tick(h, ticket),
             Timer::Fetch(op) => self.fetch_times_out(h, op),
             Timer::Lend(read) => self.end_lending(h, read),
-            Timer::Unreached(request) => self.ask_lost(h, request),
+            Timer::Unreached(id, number) => self.unreached(h, id, number),
             Timer::Unfetched(op) => self.fetch_lost(h, op),
             Timer::EngineUp(engine, life) => self.engine_up(h, engine, life),
             Timer::Revive => self.open_disk(h),
@@ -426,14 +432,11 @@ impl World {
             Delivery::Twin { ours, theirs, .. } if ours.started_before(theirs) => {}
             Delivery::Twin { .. } => self.twin_noticed(h),
             Delivery::JumpPast(counter) => self.jump_past(h, counter),
-            Delivery::Engine(engine, op) => self.engine_op(h, engine, op),
+            Delivery::Engine(engine, op) => self.tell_engine(h, engine, mock::In::Op(op)),
             Delivery::Fetch(op) => self.mail(h, Mail::Fetch(Box::new(op))),
             Delivery::CancelFetch(op) => self.mail(h, Mail::CancelFetch(op)),
             Delivery::Disk(op) => self.mail(h, Mail::Disk(Box::new(op))),
-            Delivery::Granted(grant) => {
-                let life = self.engine_life_of(h, &grant);
-                self.mail(h, Mail::Granted(Box::new(grant), life));
-            }
+            Delivery::Granted(grant) => self.mail(h, Mail::Granted(Box::new(grant))),
             Delivery::Refused(lease, refusal) => self.mail(h, Mail::Refused(lease, refusal)),
             Delivery::ReadGranted { read, blocks } => self.mail(h, Mail::ReadGranted(read, blocks)),
         }

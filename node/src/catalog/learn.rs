@@ -1,7 +1,7 @@
 //! Fetches the cards and tokenizers of models that other nodes serve.
 
 use super::shelf::Shelf;
-use super::{Offer, Ready, routing_id};
+use super::{Offer, Ready};
 use crate::clock::Clock;
 use crate::node::Node;
 use bytes::Bytes;
@@ -175,7 +175,7 @@ fn read(bytes: &[u8], offer: &Offer) -> Result<ModelCard, &'static str> {
     {
         return Err("its model card has names or lists that are too long");
     }
-    if routing_id(&card.routing) != offer.routing || card.name != offer.name {
+    if card.routing.id() != offer.routing || card.name != offer.name {
         return Err("its model card describes another model");
     }
     Ok(card)

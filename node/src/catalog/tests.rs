@@ -1,4 +1,4 @@
-use super::{Catalog, LEARNT_MAX, Own, Ready, offers_differ, routing_id};
+use super::{Catalog, LEARNT_MAX, Own, Ready, offers_differ};
 use frontend::Format;
 use model::Model;
 use protocol::block::StorageId;
@@ -31,7 +31,7 @@ fn view(node: u8, state: MemberState, cards: &[&ModelCard]) -> (NodeId, MemberVi
         engine: EngineId(0),
         kind: "mock".into(),
         model: card.name.clone(),
-        routing: routing_id(&card.routing),
+        routing: card.routing.id(),
         card: digest(card),
         storage: StorageId(0),
         block_bytes: 1,
@@ -84,7 +84,7 @@ fn models_of_other_nodes_are_listed_once_they_are_learnt() {
     assert!(!catalog.awaits(None) && catalog.unknown(&views).is_empty());
     assert_eq!(catalog.models()[2].aliases, ["close"]);
     assert_eq!(catalog.models()[2].format, Format::Llama);
-    assert_eq!(catalog.routing("near").unwrap(), (near.routing.clone(), routing_id(&near.routing)));
+    assert_eq!(catalog.routing("near").unwrap(), (near.routing.clone(), near.routing.id()));
     assert!(catalog.routing("close").is_none(), "only names are placed by");
     let listed = catalog.models();
     let [served, ..] = &*listed else { panic!() };
@@ -114,7 +114,7 @@ fn a_model_whose_nodes_have_gone_stays_known_for_a_while() {
     learn(&catalog, &newer);
     catalog.relist(&[view(1, MemberState::Alive, &[&newer])].into());
     assert_eq!(names(&catalog), [("far".to_owned(), 1000)]);
-    assert_eq!(catalog.routing("far").unwrap().1, routing_id(&newer.routing));
+    assert_eq!(catalog.routing("far").unwrap().1, newer.routing.id());
     assert!(catalog.namespace(&before[0]).is_none(), "its tokens get no names of the new one");
 }
 
@@ -160,9 +160,9 @@ fn of_two_models_with_one_name_the_own_one_or_that_of_more_engines_is_listed() {
     catalog.relist(&views);
     let models = catalog.models();
     assert_eq!(models[0].aliases, ["mine"]);
-    assert_ne!(catalog.routing("own").unwrap().1, routing_id(&own.routing));
+    assert_ne!(catalog.routing("own").unwrap().1, own.routing.id());
     assert_eq!(models[1].aliases, ["many"]);
-    assert_eq!(catalog.routing("same").unwrap().1, routing_id(&many.routing));
+    assert_eq!(catalog.routing("same").unwrap().1, many.routing.id());
 }
 
 #[test]

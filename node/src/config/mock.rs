@@ -105,9 +105,4 @@ impl EngineConfig {
     pub(crate) fn is_mock(&self) -> bool {
         self.kind == "mock"
     }
-
-    /// Requests that run together.
-    pub(crate) fn window(&self) -> usize {
-        if self.is_mock() { self.mock.max_batch as usize } else { self.max_batch }
-    }
 }

@@ -1,11 +1,13 @@
 //! Accepts, serves and closes the connections of an HTTP listener.
 
+use crate::drain::Drain;
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::ConnectInfo;
 use axum::http::{HeaderValue, Request, header};
 use axum::response::Response;
 use futures::{StreamExt, stream};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -40,25 +42,37 @@ struct Server {
     idle: Duration,
     keep_alive: Option<HeaderValue>,
     tls: Option<TlsAcceptor>,
+    drain: Drain,
+    /// Connections take no further request. Follows `stop` at the latest.
+    hang_up: CancellationToken,
     stop: CancellationToken,
 }
 
 /// Serves until `stop`, then ends the connections after the answers that are under way. A
 /// connection on which no request has begun, or no whole head has come, for `idle` is closed. With
-/// `tls` nothing else is spoken.
+/// `tls` nothing else is spoken. The listener closes earlier if `drain` says so.
 pub(super) async fn serve(
     listener: TcpListener,
     router: Router,
     idle: Duration,
     tls: Option<TlsAcceptor>,
+    drain: Drain,
     stop: CancellationToken,
 ) {
     let keep_alive = format!("timeout={}", idle.as_secs()).try_into().ok();
-    let server = Arc::new(Server { router, idle: idle + IDLE_GRACE, keep_alive, tls, stop });
+    let idle = idle + IDLE_GRACE;
+    let hang_up = stop.child_token();
+    let server = Arc::new(Server { router, idle, keep_alive, tls, drain, hang_up, stop });
     let connections = TaskTracker::new();
-    while let Some(accepted) = server.stop.run_until_cancelled(listener.accept()).await {
+    let take = |stream, peer| drop(connections.spawn(server.clone().connection(stream, peer)));
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = server.drain.closed() => break,
+            () = server.stop.cancelled() => break,
+        };
         match accepted {
-            Ok((stream, peer)) => drop(connections.spawn(server.clone().connection(stream, peer))),
+            Ok((stream, peer)) => take(stream, peer),
             Err(error) => {
                 tracing::warn!(
                     %error,
@@ -69,7 +83,21 @@ pub(super) async fn serve(
             }
         }
     }
+    // Connections that the kernel has accepted would be reset, with their requests already sent.
+    if let Ok(listener) = listener.into_std() {
+        let waiting: Vec<_> = std::iter::from_fn(|| listener.accept().ok()).collect();
+        drop(listener);
+        for (stream, peer) in waiting {
+            if let Ok(stream) =
+                stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream))
+            {
+                take(stream, peer);
+            }
+        }
+    }
     connections.close();
+    server.stop.run_until_cancelled(server.drain.half_time()).await;
+    server.hang_up.cancel();
     connections.wait().await;
 }
 
@@ -107,7 +135,7 @@ impl Server {
             .max_buf_size(HEAD_MAX)
             .serve_connection(TokioIo::new(stream), service);
         // A token of its own, because it is polled with every write and polling takes its lock.
-        let ended = match self.stop.child_token().run_until_cancelled(&mut connection).await {
+        let ended = match self.hang_up.child_token().run_until_cancelled(&mut connection).await {
             Some(ended) => ended,
             None => {
                 std::pin::Pin::new(&mut connection).graceful_shutdown();
@@ -127,6 +155,7 @@ impl Server {
         mut request: Request<Incoming>,
         peer: SocketAddr,
     ) -> Result<Response, Infallible> {
+        let open = self.drain.request();
         request.extensions_mut().insert(ConnectInfo(peer));
         let body_read = Arc::new(AtomicBool::new(request.body().is_end_stream()));
         let flag = body_read.clone();
@@ -137,12 +166,18 @@ impl Server {
         let request =
             request.map(|body| Body::from_stream(Body::new(body).into_data_stream().chain(end)));
         let mut response = self.router.clone().call(request).await?;
-        if !body_read.load(Ordering::Relaxed) {
+        if !body_read.load(Ordering::Relaxed) || self.drain.is_on() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         } else if let Some(keep_alive) = &self.keep_alive {
             response.headers_mut().insert("keep-alive", keep_alive.clone());
         }
-        Ok(response)
+        // The request is open as long as its body lives. This adapter keeps the body's length.
+        Ok(response.map(|body| {
+            Body::new(body.map_err(move |error| {
+                let _open = &open;
+                error
+            }))
+        }))
     }
 }
 
@@ -162,8 +197,9 @@ mod tests {
     /// F7, on a simulated clock.
     #[tokio::test(start_paused = true)]
     async fn a_client_that_never_stops_sending_is_cut_off() {
-        let (router, stop) = (Router::new(), CancellationToken::new());
-        let server = Server { router, idle: LINGER * 9, keep_alive: None, tls: None, stop };
+        let (router, drain, stop) = (Router::new(), Drain::default(), CancellationToken::new());
+        let (idle, hang_up) = (LINGER * 9, stop.clone());
+        let server = Server { router, idle, keep_alive: None, tls: None, drain, hang_up, stop };
         let (mut client, stream) = tokio::io::duplex(1 << 10);
         let send = async {
             client.write_all(b"POST / HTTP/1.1\r\ncontent-length: 999\r\n\r\n").await.unwrap();

@@ -3,24 +3,20 @@
 use super::reconnect::Search;
 use super::{Home, entropy, get, hello, put, record_fault};
 use crate::actors;
+use crate::actors::engine::{Started, Starter};
 use crate::actors::shell::{Mail, Parts, Shell, Wired};
-use crate::catalog::{Catalog, Own, routing_id};
+use crate::catalog::{Catalog, Own};
 use crate::clock::Clock;
+use crate::engines::Engines;
 use crate::fault::Fault;
 use crate::files::{read_secret, write_secret};
 use crate::host::NodeHost;
 use crate::http::Listeners;
-use crate::limits::Memory;
 use crate::membership::{KnownMember, Membership, Roster};
-use crate::models;
-use crate::node::{LocalEngine, Node, Placement};
-use crate::queue::Queue;
+use crate::node::Node;
 use crate::rim;
 use crate::switchboard::{Machines, Switchboard};
-use engine::Engine;
-use protocol::id::EngineId;
 use protocol::machine::Machine;
-use protocol::op::EngineEvent;
 use protocol::time::Span;
 use ractor::{Actor, ActorRef};
 use std::collections::BTreeMap;
@@ -35,6 +31,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wiring::Effect;
+use wiring::request::Context;
 use zeroize::Zeroizing;
 
 mod disk;
@@ -57,56 +54,8 @@ fn internal(error: impl std::fmt::Display) -> Fault {
 struct Served {
     model: Option<Own>,
     dram: Option<Arc<kernels::Pool>>,
-    engines: BTreeMap<EngineId, Arc<dyn Engine>>,
-    events: Vec<(EngineId, mpsc::Receiver<EngineEvent>)>,
+    engines: Vec<(Started, Starter)>,
     disk: Option<disk::Started>,
-}
-
-/// Reads the model and starts the engine. Slow, and blocking.
-fn serve_model(home: &Home, clock: Clock) -> Result<Served, Fault> {
-    let config = &home.config.engine;
-    if config.kind == "none" {
-        if !config.model.is_empty() {
-            tracing::warn!(
-                "the model setting is ignored: a node without an engine serves the models of other nodes"
-            );
-        }
-        return Ok(Served::default());
-    }
-    tracing::info!(model = models::wanted(config), "loading the model");
-    let models::Opened { model, name, aliases } = models::open(config)?;
-    let storage = engines::storage(config, &model);
-    let dram_bytes = Memory::read().fit_dram(&engines::memory(&home.config, &model, &storage))?;
-    let pool = tiers::dram_pool(dram_bytes, &storage)
-        .map_err(|error| Fault::new(error, "change dram.mib"))?;
-    let disk = disk::start(&home.config, &storage, &routing_id(&model.routing()), &pool, clock)?;
-    let (sender, receiver) = mpsc::channel(actors::engine::EVENTS_MAX);
-    let id = EngineId(0);
-    let (dram, epoch) = (pool.clone(), clock.epoch());
-    let start = engines::Start {
-        id,
-        name: name.clone(),
-        model: model.clone(),
-        dram,
-        epoch,
-        events: sender,
-    };
-    let started = engines::start(config, start)?;
-    tracing::info!(
-        "the context is {} tokens; for longer prompts, both the model's limit ({}) and {} must allow them",
-        started.spec().context,
-        model.config().max_position,
-        if config.is_mock() { "engine.mock.kv_tokens" } else { "engine.kv_tokens" },
-    );
-    let format = models::format(config, &model);
-    let names = (name.as_str(), aliases.as_slice());
-    Ok(Served {
-        model: Some(Own::new(&model, names, format, started.spec().context, Clock::unix().0)),
-        dram: Some(pool),
-        engines: BTreeMap::from([(id, started)]),
-        events: vec![(id, receiver)],
-        disk,
-    })
 }
 
 /// The machines, not yet running.
@@ -122,8 +71,9 @@ fn build_machines(
     membership: &Membership,
     served: &Served,
     clock: Clock,
-) -> Result<(Built, Placement), Fault> {
-    let specs: Vec<_> = served.engines.values().map(|engine| engine.spec().clone()).collect();
+) -> Result<(Built, Context), Fault> {
+    let specs: Vec<_> =
+        served.engines.iter().map(|(first, _)| first.engine.spec().clone()).collect();
     let block_tokens = specs.first().map_or(16, |spec| spec.storage.block_tokens);
     let store = kvstore::Store::new(kvstore::Config {
         keypair: home.keypair.clone(),
@@ -158,12 +108,13 @@ fn build_machines(
         ..router::Config::new(home.node(), home.incarnation)
     });
     let policy = home.config.placement.policy.parse().map_err(internal)?;
-    let placement = Placement { index, loads, policy };
+    let seed = u64::from_le_bytes(entropy()?);
+    let requests = Context::new((home.node(), home.incarnation), (index, loads), policy, seed);
     let gossip = gossip::Gossip::new(config, clock.now());
     let kept = actors::records::load(&home.records, Clock::unix()).map_err(record_fault)?;
     let config = state::Config::new(home.node(), home.incarnation);
     let state = state::State::new(config, clock.now(), kept);
-    Ok((Built { gossip, router, store, state }, placement))
+    Ok((Built { gossip, router, store, state }, requests))
 }
 
 fn placement_params(home: &Home) -> router::Params {
@@ -247,16 +198,16 @@ pub(super) async fn run(
     )?;
     let _ = rim_commands.try_send(rim::Command::Dial(peers));
     let (home, served) = tokio::task::spawn_blocking(move || {
-        let served = serve_model(&home, clock);
+        let served = engines::start(&home.config, clock);
         served.map(|served| (home, served))
     })
     .await
     .map_err(internal)??;
     let (news, news_orders) = mpsc::unbounded_channel();
     let (fetches, fetch_orders) = mpsc::unbounded_channel();
-    let board = Arc::new(Switchboard::new(rim_commands.clone(), news, fetches));
-    let (built, placement) = build_machines(&home, &membership, &served, clock)?;
-    let queue = Queue::start(home.config.engine.window(), clock).await?;
+    let engines = Arc::new(Engines::default());
+    let board = Arc::new(Switchboard::new(engines.clone(), rim_commands.clone(), news, fetches));
+    let (built, requests) = build_machines(&home, &membership, &served, clock)?;
     let roster = roster(&home, &membership)?;
     let others = roster.all().len() > 1;
     let node = Arc::new(Node {
@@ -265,15 +216,9 @@ pub(super) async fn run(
         incarnation: home.incarnation,
         board: board.clone(),
         roster,
-        placement,
-        queue,
-        leases: crate::run::LeaseCounter::default(),
+        requests: Arc::new(requests),
         dram: served.dram,
-        engines: served
-            .engines
-            .iter()
-            .map(|(id, engine)| (*id, LocalEngine::new(engine.spec().clone())))
-            .collect(),
+        engines,
         catalog: Catalog::new(served.model, &home.config.node.data_dir.join("cards"), others),
         engine_mail: Arc::new(Semaphore::new(actors::engine::EVENTS_MAX)),
         gossip_mail: Arc::new(Semaphore::new(GOSSIP_MAIL_MAX)),
@@ -290,14 +235,12 @@ pub(super) async fn run(
         rejoins: Mutex::default(),
         transfer,
         admin_key: admin_key(&home.config.node.data_dir)?,
-        draining: false.into(),
+        drain: crate::drain::Drain::default(),
         owed: Arc::default(),
         tally: crate::metrics::Tally::default(),
         fault: Mutex::new(None),
-        seeds: u64::from_le_bytes(entropy()?).into(),
         config: home.config,
     });
-    board.connect_engines(served.engines);
     let (records, orders) = mpsc::channel(state::config::DISK_OPS_MAX);
     board.connect_records(records);
     let writer = actors::records::start(node.records.clone(), &board, orders)?;
@@ -315,9 +258,8 @@ pub(super) async fn run(
     host.speak_for(&node);
     let search =
         Search { node: node.clone(), keypair: home.keypair, peer: home.peer, rim: rim_commands };
-    tasks::start(search, happened, news_orders, fetch_orders, served.events);
+    tasks::start(search, happened, news_orders, fetch_orders, served.engines);
     let address = listeners.local()?;
-    node.engines_started().await;
     node.placeable().await;
     // Whoever gets an answer may stop the node in the next moment, and it shall end in good order.
     let signals = signals();
@@ -366,19 +308,25 @@ fn signals() -> std::io::Result<[Signal; 2]> {
     Ok([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?])
 }
 
-/// Waits for SIGTERM, SIGINT, `leave`, or a fault.
+/// Waits for SIGTERM, SIGINT, `leave`, or a fault. A second signal cuts the drain short.
 async fn until_stopped(node: &Arc<Node>, signals: std::io::Result<[Signal; 2]>) {
     let Ok([mut term, mut int]) = signals else {
         node.stop.cancelled().await;
         return;
     };
-    tokio::select! {
-        _ = term.recv() => {}
-        _ = int.recv() => {}
-        () = node.stop.cancelled() => return,
+    for hurry in [false, true] {
+        tokio::select! {
+            _ = term.recv() => {}
+            _ = int.recv() => {}
+            () = node.stop.cancelled() => return,
+        }
+        if hurry {
+            node.drain.hurry();
+        } else {
+            tracing::info!("stopping; a second signal stops without waiting for requests");
+            node.begin_leave(false);
+        }
     }
-    tracing::info!("stopping");
-    node.begin_leave(false);
     node.stop.cancelled().await;
 }
 

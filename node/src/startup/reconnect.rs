@@ -51,7 +51,7 @@ impl Search {
         // Unlike the roster, this keeps members whose certificates expire.
         let mut known = BTreeMap::new();
         let mut searched = (None, Instant::now());
-        while !self.node.is_draining() {
+        while !self.node.drain.is_on() {
             known.extend(
                 self.node.roster.all().into_iter().map(|member| (member.cert.node, member)),
             );

@@ -67,6 +67,7 @@ async fn part(n: u8, dir: &Path) -> Part {
     let records = Arc::new(open(dir).await);
     let (rim_sender, rim) = mpsc::channel(4096);
     let board = Arc::new(Switchboard::new(
+        Arc::default(),
         rim_sender,
         mpsc::unbounded_channel().0,
         mpsc::unbounded_channel().0,

@@ -51,7 +51,7 @@ async fn bench() -> Bench {
     let (rim_sender, rim) = mpsc::channel(2);
     let (news, _) = mpsc::unbounded_channel();
     let (fetch_sender, fetches) = mpsc::unbounded_channel();
-    let board = Switchboard::new(rim_sender, news, fetch_sender);
+    let board = Switchboard::new(Arc::default(), rim_sender, news, fetch_sender);
     let (gossip, _) = recorder().await;
     let (router, _) = recorder().await;
     let (store_actor, store) = recorder().await;
@@ -72,7 +72,7 @@ fn grant(lease: u64) -> Grant {
 async fn answers_reach_those_who_wait() {
     let bench = bench().await;
     let (first, second) =
-        (bench.board.expect_lease(LeaseId(1)), bench.board.expect_lease(LeaseId(2)));
+        (bench.board.leases.expect(LeaseId(1)), bench.board.leases.expect(LeaseId(2)));
     bench.board.dispatch(Delivery::Refused(LeaseId(2), Refusal::Gone));
     bench.board.dispatch(Delivery::Granted(grant(1)));
     assert_eq!(first.await.unwrap().unwrap().lease, LeaseId(1));
@@ -88,40 +88,16 @@ async fn answers_reach_those_who_wait() {
 #[tokio::test(start_paused = true)]
 async fn late_answers_give_back_what_they_grant() {
     let bench = bench().await;
-    drop(bench.board.expect_lease(LeaseId(1)));
+    let _lease = bench.board.leases.expect(LeaseId(1));
+    bench.board.release(LeaseId(1));
+    assert!(bench.board.leases.0.lock().unwrap().is_empty());
     bench.board.dispatch(Delivery::Granted(grant(1)));
-    bench.board.dispatch(Delivery::Granted(grant(1)));
-    drop(bench.board.expect_lease(LeaseId(2)));
-    bench.board.dispatch(Delivery::Refused(LeaseId(2), Refusal::Gone));
     drop(bench.board.expect_read(ReadId(3)));
     bench.board.dispatch(Delivery::ReadGranted { read: ReadId(3), blocks: vec![] });
     settle().await;
     let heard = bench.store.lock().unwrap();
-    let released = heard.iter().filter(|i| matches!(i, kvstore::In::Released(LeaseId(1)))).count();
-    let ended = heard.iter().filter(|i| matches!(i, kvstore::In::ReadDone(ReadId(3)))).count();
-    assert_eq!((heard.len(), released, ended), (3, 2, 1), "{heard:?}");
-}
-
-/// A lease ends behind its engine's events while the engine tells some, directly otherwise.
-#[tokio::test(start_paused = true)]
-async fn releases_take_the_engines_way_while_there_is_one() {
-    let bench = bench().await;
-    let (way, mut releases) = mpsc::unbounded_channel();
-    bench.board.connect_releases(BTreeMap::from([(EngineId(0), way)]));
-    bench.board.release(EngineId(0), LeaseId(1));
-    settle().await;
-    assert_eq!(releases.try_recv(), Ok(LeaseId(1)));
-    assert!(bench.store.lock().unwrap().is_empty());
-    releases.close();
-    bench.board.release(EngineId(0), LeaseId(2));
-    bench.board.release(EngineId(9), LeaseId(3));
-    settle().await;
-    let heard = bench.store.lock().unwrap();
     assert!(
-        matches!(
-            heard.as_slice(),
-            [kvstore::In::Released(LeaseId(2)), kvstore::In::Released(LeaseId(3))]
-        ),
+        matches!(heard[..], [kvstore::In::Released(LeaseId(1)), kvstore::In::ReadDone(ReadId(3))]),
         "{heard:?}"
     );
 }
@@ -147,8 +123,8 @@ async fn before_the_machines_are_connected_nothing_is_sent() {
     let (rim, _rim) = mpsc::channel(2);
     let (news, _) = mpsc::unbounded_channel();
     let (fetches, _) = mpsc::unbounded_channel();
-    let board = Switchboard::new(rim, news, fetches);
+    let board = Switchboard::new(Arc::default(), rim, news, fetches);
     board.send(Input::Store(kvstore::In::Released(LeaseId(1))));
-    board.release(EngineId(0), LeaseId(1));
-    assert!(board.machines().is_none() && board.engine(EngineId(0)).is_none());
+    board.release(LeaseId(1));
+    assert!(board.machines().is_none());
 }

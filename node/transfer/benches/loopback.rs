@@ -46,7 +46,7 @@ impl Host for Holder {
         Box::pin(async { JoinAnswer::Refused(JoinRefusal::NotIssuer) })
     }
 
-    fn serve(&self, _: NodeId, _: ServeRequest, _: mpsc::Sender<ServeAnswer>) -> BoxFuture<'_, ()> {
+    fn serve(&self, _: u16, _: ServeRequest, _: mpsc::Sender<ServeAnswer>) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 

@@ -32,12 +32,12 @@ pub trait Host: Send + Sync + 'static {
     /// A node has shown a certificate of this cluster for its own key. It may have expired.
     fn rejoin(&self, _theirs: Credentials, _from: SocketAddr) {}
 
-    /// A member placed a request here. The stream ends when all senders of `answers` are dropped;
-    /// it is cut when the future ends in a panic. When the peer goes away or cancels, the future
-    /// is dropped and `answers` closes.
+    /// A member that speaks this wire `version` placed a request here. The stream ends when all
+    /// senders of `answers` are dropped; it is cut when the future ends in a panic. When the peer
+    /// goes away or cancels, the future is dropped and `answers` closes.
     fn serve(
         &self,
-        from: NodeId,
+        version: u16,
         request: ServeRequest,
         answers: mpsc::Sender<ServeAnswer>,
     ) -> BoxFuture<'_, ()>;

@@ -1,10 +1,14 @@
 //! The machines joined: one total function from effect to destination.
 //!
-//! [`deliver`] is called by the actors of a real node and by the simulated world alike, so that
-//! what is tested there is what runs here. Knows no tokio, no ractor, no socket.
+//! A real node and the simulated world both call [`deliver`] and drive the machines of [`request`],
+//! so that what is tested there is what runs here. Knows no tokio, no ractor, no socket.
 
+mod backoff;
+pub mod request;
 #[cfg(test)]
 mod tests;
+
+pub use backoff::Backoff;
 
 use protocol::disk::DiskOp;
 use protocol::event::{Contact, MemberView};
@@ -141,6 +145,12 @@ pub fn hear(from: NodeId, frame: Direct) -> Input {
         Direct::State(frame) => Input::State(state::In::Frame { from, frame: *frame }),
         frame => Input::Gossip(gossip::In::Direct { from, frame }),
     }
+}
+
+/// Who hears that the gossip connection to a member was made (`up`) or closed.
+pub fn link(peer: NodeId, up: bool) -> (gossip::In, router::In) {
+    let gossip = if up { gossip::In::Connected(peer) } else { gossip::In::Disconnected(peer) };
+    (gossip, router::In::Link(peer, up))
 }
 
 fn to_router(input: router::In) -> Delivery {

@@ -97,3 +97,12 @@ fn whoever_owns_records_hears_of_members() {
     };
     assert!(out.iter().any(told), "{out:?}");
 }
+
+#[test]
+fn the_wait_before_a_restart_doubles_until_the_engine_has_recovered() {
+    use protocol::time::Span;
+    let mut backoff = Backoff::default();
+    let waits = [(); 9].map(|()| backoff.after(Span::secs(1)).as_ms() as u32);
+    assert_eq!(waits, [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
+    assert_eq!(backoff.after(Span::secs(60)), Span::millis(100));
+}

@@ -20,8 +20,19 @@ pub struct ServeRequest {
     pub prompt: Prompt,
     /// Where, with the sources to fetch; the target checks that it is meant.
     pub placed: Placed,
-    /// True on the second try: the target may not bounce it again.
+    /// The target may not send it back for being busy or draining.
     pub bounced: bool,
+    /// Tokens at the prompt's end that earlier attempts answered. The prompt's limit leaves them out.
+    pub resumed: u32,
+    /// Engine crashes that earlier attempts were in.
+    pub crashes: u8,
+}
+
+impl ServeRequest {
+    /// The first attempt of a request.
+    pub fn first(prompt: Prompt, placed: Placed) -> Self {
+        Self { prompt, placed, bounced: false, resumed: 0, crashes: 0 }
+    }
 }
 
 /// Under which number asker and target know a prompt that grows; the asker chooses it.
@@ -85,4 +96,20 @@ pub enum ServeAnswer {
     Item(StreamItem),
     /// The beginning is not kept here. Comes first and once, to an ask that has one.
     Unknown,
+}
+
+impl ServeAnswer {
+    /// Whether no other follows it.
+    pub fn is_last(&self) -> bool {
+        match self {
+            Self::Bounced(_) | Self::Refused(_) => true,
+            Self::Item(item) => matches!(item, StreamItem::Finished(_) | StreamItem::Failed(_)),
+            Self::Unknown => false,
+        }
+    }
+
+    /// As an entry node of this wire version can read it; `None` if it has no form for it.
+    pub fn for_version(self, version: u16) -> Option<Self> {
+        if version == v5::VERSION { v5::answer(self) } else { Some(self) }
+    }
 }

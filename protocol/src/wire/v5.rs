@@ -1,5 +1,5 @@
-//! Translations to and from wire version 5 (release 7366b15). Its prompts have no controls; all its
-//! other frames are also valid in version 6.
+//! Translations to and from wire version 5 (release 7366b15). Its requests have no controls and
+//! continue no answers, and it knows fewer refusals. All its other frames are also valid in version 6.
 
 use super::{WireError, serve};
 use crate::constraint::Constraint;
@@ -7,7 +7,7 @@ use crate::controls::Controls;
 use crate::hash::{ClientSalt, PrefixHash, Token};
 use crate::id::{RequestId, SessionId, TenantId};
 use crate::plan::Placed;
-use crate::prompt::{Hints, Limits, Prompt, Sampling};
+use crate::prompt::{Hints, Limits, Prompt, Refusal, Sampling, StreamItem};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -33,8 +33,9 @@ pub(super) struct ServeRequest {
 }
 
 pub(super) fn downgrade(request: &serve::ServeRequest) -> Result<ServeRequest, WireError> {
-    let serve::ServeRequest { prompt, placed, bounced } = request.clone();
-    if prompt.controls.version() > VERSION {
+    let serve::ServeRequest { prompt, placed, bounced, resumed, crashes: _ } = request.clone();
+    // The answer so far becomes a part of the prompt, which only a grammar would notice.
+    if prompt.controls.version() > VERSION || resumed > 0 && prompt.constraint.is_some() {
         return Err(WireError::TooNew(VERSION));
     }
     Ok(ServeRequest {
@@ -69,5 +70,20 @@ pub(super) fn upgrade(old: ServeRequest) -> serve::ServeRequest {
         hints: old.hints,
         controls: Controls::default(),
     };
-    serve::ServeRequest { prompt, placed: old.placed, bounced: old.bounced }
+    serve::ServeRequest { bounced: old.bounced, ..serve::ServeRequest::first(prompt, old.placed) }
+}
+
+pub(super) fn answer(answer: serve::ServeAnswer) -> Option<serve::ServeAnswer> {
+    use serve::ServeAnswer::{Item, Refused};
+    let known = |refusal| match refusal {
+        Refusal::Crashed(why) | Refusal::Unsupported(why) => Refusal::Failed(why),
+        Refusal::Banned { .. } => Refusal::Failed(refusal.to_string()),
+        refusal => refusal,
+    };
+    match answer {
+        Refused(refusal) => Some(Refused(known(refusal))),
+        Item(StreamItem::Failed(refusal)) => Some(Item(StreamItem::Failed(known(refusal)))),
+        Item(StreamItem::Resumed(_) | StreamItem::Logprobs(_)) => None,
+        answer => Some(answer),
+    }
 }

@@ -118,7 +118,7 @@ fn finish(reason: FinishReason) -> Finish {
 }
 
 pub(crate) fn request() -> ServeRequest {
-    ServeRequest { prompt: full_prompt(), placed: placed(), bounced: true }
+    ServeRequest { bounced: true, ..ServeRequest::first(full_prompt(), placed()) }
 }
 
 /// Without the first granule of its prompt.
@@ -169,17 +169,37 @@ fn controls_travel_in_version_6_and_are_never_dropped_silently() {
     assert_eq!(ServeAsk::decode(&encode(&ask, 6).unwrap(), 6), Ok(ask));
 }
 
+#[test]
+fn version_5_continues_only_answers_without_a_grammar() {
+    let mut ask = whole(ServeRequest { resumed: 7, ..request() });
+    assert_eq!(encode(&ask, 5), Err(WireError::TooNew(5)));
+    ask.request.prompt.constraint = None;
+    let plain = ServeAsk::decode(&encode(&ask, 5).unwrap(), 5).unwrap();
+    assert_eq!(plain.request.prompt, ask.request.prompt);
+}
+
+#[test]
+fn version_5_hears_of_newer_refusals_as_failures() {
+    let banned = Refusal::Banned { retry_after: Span::secs(1) };
+    for refusal in [Refusal::Crashed("a".into()), Refusal::Unsupported("b".into()), banned] {
+        let old = ServeAnswer::Refused(refusal.clone()).for_version(5);
+        assert!(matches!(old, Some(ServeAnswer::Refused(Refusal::Failed(_)))), "{old:?}");
+        let old = ServeAnswer::Item(StreamItem::Failed(refusal)).for_version(5);
+        assert!(matches!(old, Some(ServeAnswer::Item(StreamItem::Failed(Refusal::Failed(_))))));
+    }
+}
+
 pub(crate) fn cases() -> Vec<Case> {
     let plan = Plan { sources: Vec::new(), ..placed().plan };
     let plain = Placed { plan, outcome: String::new() };
     let refused = Refusal::Busy { retry_after: Span::millis(1500) };
     let item = StreamItem::Tokens(tokens(100, 3));
-    let plain = ServeRequest { prompt: plain_prompt(), placed: plain, bounced: false };
+    let plain = ServeRequest::first(plain_prompt(), plain);
     let mut cases = vec![
         in_version_5("serve-ask", &ServeAsk { keep_as: Some(Line(7)), ..whole(request()) }),
         in_version_5("serve-ask-plain", &whole(plain.clone())),
         in_version_5("serve-ask-short", &short()),
-        value("serve-ask-v6", whole(with_controls())),
+        value("serve-ask-v6", whole(ServeRequest { resumed: 7, crashes: 1, ..with_controls() })),
         value("serve-ask-v6-plain", whole(plain)),
     ];
     let logprobs = Logprobs { chosen: -0.5, top: vec![(Token(100), -0.5), (Token(7), -2.0)] };
@@ -221,6 +241,9 @@ pub(crate) fn cases() -> Vec<Case> {
             ("too-long", Refusal::TooLong { tokens: 9000, limit: 8192 }),
             ("gone", Refusal::Gone),
             ("failed", Refusal::Failed("the engine stopped".into())),
+            ("crashed", Refusal::Crashed("out of memory".into())),
+            ("banned", Refusal::Banned { retry_after: Span::secs(600) }),
+            ("unsupported", Refusal::Unsupported("no logprobs".into())),
         ],
     ));
     cases.extend(numbered(

@@ -29,7 +29,10 @@ async fn status_has_the_documented_shape() {
     let status: Value = serde_json::from_str(&ended.stdout).unwrap();
     assert_eq!(
         keys(&status),
-        ["alone", "cluster", "index", "nodes", "nvme", "records", "self", "warnings", "wire"]
+        [
+            "alone", "cluster", "drain", "engines", "index", "nodes", "nvme", "records", "self",
+            "warnings", "wire"
+        ]
     );
     assert_eq!(status["self"], cluster.id(1).as_str());
     assert_eq!(status["cluster"], cluster.fleet.node(0).cluster_id());

@@ -6,10 +6,10 @@ use protocol::op::{Grant, LeaseId};
 use protocol::prompt::{Limits, Sampling};
 use std::sync::Arc;
 
-fn job() -> Box<Job> {
+fn job() -> Box<Job<Grant>> {
     Box::new(Job {
         request: RequestId(1),
-        grant: Grant { lease: LeaseId(1), slots: vec![], ready: 0, arriving: vec![] },
+        kv: Grant { lease: LeaseId(1), slots: vec![], ready: 0, arriving: vec![] },
         prompt: vec![Token(1)].into(),
         resumed: 0,
         sampling: Sampling::GREEDY,

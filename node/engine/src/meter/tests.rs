@@ -27,15 +27,6 @@ fn only_pure_decode_steps_tell_the_decode_time() {
     assert!((meter.decode_ms() - 8.0).abs() < 1e-3);
 }
 
-#[test]
-fn the_percentile_forgets_old_intervals() {
-    let mut meter = Meter::default();
-    meter.interval(Duration::from_secs(9));
-    assert_eq!(meter.interval_p99(), Duration::from_secs(9));
-    (0..INTERVALS).for_each(|_| meter.interval(Duration::from_millis(1)));
-    assert_eq!(meter.interval_p99(), Duration::from_millis(1));
-}
-
 /// Prompt token, key and decode step, in the meter's units of cost.
 fn costs(meter: &Meter) -> [f64; 3] {
     [meter.token_s, meter.key_s, meter.decode_s].map(|cost| cost.expect("it is measured"))

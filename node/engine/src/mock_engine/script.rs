@@ -6,6 +6,7 @@
 //! prompt_contains = "weather"       # only to prompts with this text; left out: to any
 //! turn = 1                          # only as the conversation's first answer; left out: as any
 //! pace_ms = 50                      # rest after each chunk; left out: none
+//! fault = "crash"                   # or "hang": the engine does so instead; left out: neither
 //! chunks = ["I look. <tool_", "call>{\"name\": \"look\", \"arguments\": {}}</tool_call>"]
 //! ```
 //! or JSON lines with the same keys, one answer a line; empty lines and lines that begin with `//`
@@ -32,7 +33,16 @@ struct Entry {
     turn: Option<u32>,
     #[serde(default)]
     pace_ms: f64,
+    fault: Option<Fault>,
     chunks: Vec<String>,
+}
+
+/// What a prompt does to the engine.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, Debug)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Fault {
+    Crash,
+    Hang,
 }
 
 #[derive(Deserialize, Debug)]
@@ -81,6 +91,7 @@ struct Answer {
     prompt_contains: Option<String>,
     turn: Option<u32>,
     script: Arc<Script>,
+    fault: Option<Fault>,
 }
 
 impl Scripts {
@@ -128,6 +139,7 @@ impl Scripts {
                 prompt_contains: entry.prompt_contains,
                 turn: entry.turn,
                 script: Arc::new(script),
+                fault: entry.fault,
             })
         };
         let answers = entries.into_iter().enumerate().map(read).collect::<Result<_, _>>()?;
@@ -136,7 +148,11 @@ impl Scripts {
     }
 
     /// The answer to a prompt. Its last `resumed` tokens are what an earlier run answered.
-    pub(super) fn choose(&self, prompt: &[Token], resumed: usize) -> Option<Arc<Script>> {
+    pub(super) fn choose(
+        &self,
+        prompt: &[Token],
+        resumed: usize,
+    ) -> Option<(Arc<Script>, Option<Fault>)> {
         let asked = prompt.get(..prompt.len().saturating_sub(resumed)).unwrap_or(prompt);
         let by_turn = self.answers.iter().any(|answer| answer.turn.is_some());
         let turn = if by_turn { self.turn(asked) } else { 0 };
@@ -146,7 +162,7 @@ impl Scripts {
             answer.turn.is_none_or(|wanted| wanted == turn)
                 && answer.prompt_contains.as_ref().is_none_or(|part| text.contains(part.as_str()))
         };
-        self.answers.iter().find(holds).map(|answer| answer.script.clone())
+        self.answers.iter().find(holds).map(|answer| (answer.script.clone(), answer.fault))
     }
 
     /// Which answer of the conversation comes next, from 1: as many assistant's turns have begun.

@@ -1,5 +1,6 @@
 //! The mock engine's thread: gives the machine what came in and the time, and does what it wants.
 
+use super::script::Fault;
 use super::{Scripts, bytes};
 use crate::api::Job;
 use crate::inbox::{Command, Inbox};
@@ -9,11 +10,11 @@ use kernels::Pool;
 use mock::{In, Out};
 use protocol::controls::Logprobs;
 use protocol::machine::Machine;
-use protocol::op::{EngineEvent, LeaseId};
+use protocol::op::{EngineEvent, Grant, LeaseId};
 use protocol::prompt::{Refusal, StreamItem};
 use protocol::time::Time;
 use std::collections::{BTreeMap, VecDeque};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::Sender;
@@ -82,9 +83,8 @@ impl Worker {
             Ok(()) => self.fail_all(&Refusal::Gone),
             Err(panic) => {
                 let reason = format!("the mock engine's thread panicked: {}", message(&*panic));
-                tracing::error!(%reason, "engine died");
                 self.pulse.die(reason.clone());
-                self.fail_all(&Refusal::Failed(reason.clone()));
+                self.fail_all(&Refusal::Crashed(reason.clone()));
                 self.tell(EngineEvent::Died(reason));
             }
         }
@@ -122,10 +122,11 @@ impl Worker {
         self.epoch.checked_add(Duration::from_nanos(time.0)).unwrap_or_else(Instant::now)
     }
 
-    fn submit(&mut self, job: Job) {
+    fn submit(&mut self, job: Job<Grant>) {
         let arrived = job.arrived.saturating_duration_since(self.epoch).as_nanos();
         let resumed = job.resumed as usize;
-        let script = self.scripts.as_ref().and_then(|s| s.choose(&job.prompt, resumed));
+        let answer = self.scripts.as_ref().and_then(|s| s.choose(&job.prompt, resumed));
+        let (script, fault) = answer.map_or((None, None), |(script, fault)| (Some(script), fault));
         let stream = Stream {
             outlet: Outlet::new(job.sink),
             blocked: false,
@@ -134,10 +135,18 @@ impl Worker {
             logprobs: job.controls.logprobs,
             _guard: job.guard,
         };
-        self.streams.insert(job.grant.lease, stream);
+        self.streams.insert(job.kv.lease, stream);
+        match fault {
+            None => {}
+            Some(Fault::Crash) => resume_unwind(Box::new("its script says so")),
+            Some(Fault::Hang) => loop {
+                self.pulse.begin(Instant::now());
+                std::thread::park();
+            },
+        }
         self.give(In::Submit(Box::new(mock::Job {
             request: job.request,
-            grant: job.grant,
+            grant: job.kv,
             prompt: job.prompt,
             sampling: job.sampling,
             limits: job.limits,

@@ -29,7 +29,7 @@ fn sequence(given: &Given, epoch: Instant) -> Sequence {
     let arriving = Arriving { index: 0, from: ArrivingFrom::Dram, deadline: Time(1_000_000_000) };
     let job = Job {
         request: RequestId(1),
-        grant: Grant {
+        kv: Grant {
             lease: LeaseId(given.lease),
             slots: (0..given.prompt.div_ceil(16) as u32).map(slot).collect(),
             ready: 0,

@@ -26,7 +26,7 @@ fn sequence(given: Given, epoch: Instant) -> (Sequence, Receiver<StreamItem>) {
     });
     let job = Job {
         request: RequestId(1),
-        grant: Grant {
+        kv: Grant {
             lease: LeaseId(1),
             slots: slots(0..given.slots),
             ready: given.ready,

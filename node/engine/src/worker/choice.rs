@@ -61,23 +61,23 @@ pub(super) fn stopped(sequence: &Sequence) -> (FinishReason, u32) {
 
 impl Worker {
     /// Goes on with the sequences whose logits waited for their grammar.
-    pub(super) fn choose_held(&mut self, now: Instant) {
+    pub(super) fn choose_held(&mut self) {
         let held = |(index, sequence): (usize, &mut Sequence)| {
             let (logits, next) = sequence.held()?;
             Some((index, choose(sequence, &logits, Some(next))))
         };
         let choices = self.schedule.running_mut().iter_mut().enumerate().filter_map(held).collect();
-        self.carry_out(choices, now);
+        self.carry_out(choices);
     }
 
     /// Does what was chosen for sequences, by their indexes, ascending.
-    pub(super) fn carry_out(&mut self, choices: Vec<(usize, Choice)>, now: Instant) {
+    pub(super) fn carry_out(&mut self, choices: Vec<(usize, Choice)>) {
         let mut ended = Vec::new();
         for (index, choice) in choices {
             let end = match choice {
                 Choice::None => None,
-                Choice::Token(token, logprobs) => self.deliver(index, token, logprobs, now),
-                Choice::End => self.conclude(index, now),
+                Choice::Token(token, logprobs) => self.deliver(index, token, logprobs),
+                Choice::End => self.conclude(index),
                 Choice::Fail(error) => Some(Err(Refusal::Failed(error))),
             };
             ended.extend(end.map(|end| (index, end)));
@@ -92,8 +92,8 @@ impl Worker {
     }
 
     /// Ends a constrained answer that is whole.
-    fn conclude(&mut self, index: usize, now: Instant) -> Option<End> {
-        self.started(index, now).map(|sequence| Ok(stopped(sequence)))
+    fn conclude(&mut self, index: usize) -> Option<End> {
+        self.started(index).map(|sequence| Ok(stopped(sequence)))
     }
 
     fn fail(&mut self, index: usize, refusal: Refusal) {

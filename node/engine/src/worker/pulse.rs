@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// Shortest silence that counts as sick.
 const SILENCE_MIN: Duration = Duration::from_secs(5);
-/// Or so many times the 99th percentile of the interval between tokens.
+/// Or so many times what a step may take.
 const SILENCE_FACTOR: u32 = 10;
 
 /// The engine's last signs of life.
@@ -22,13 +22,13 @@ struct State {
     busy: bool,
     /// The end of the last step, or when it became busy.
     last: Instant,
-    interval_p99: Duration,
+    step: Duration,
     died: Option<String>,
 }
 
 impl Pulse {
     pub(crate) fn new(now: Instant) -> Self {
-        let state = State { busy: false, last: now, interval_p99: Duration::ZERO, died: None };
+        let state = State { busy: false, last: now, step: Duration::ZERO, died: None };
         Self(Mutex::new(state))
     }
 
@@ -45,11 +45,11 @@ impl Pulse {
         }
     }
 
-    /// A step ended: each brings a token or a chunk of a prompt.
-    pub(crate) fn beat(&self, now: Instant, interval_p99: Duration) {
+    /// A step ended: each brings a token or a chunk of a prompt. The next may take `step`.
+    pub(crate) fn beat(&self, now: Instant, step: Duration) {
         let mut state = self.lock();
         state.last = now;
-        state.interval_p99 = interval_p99;
+        state.step = step;
     }
 
     /// Nothing can be computed now.
@@ -61,17 +61,13 @@ impl Pulse {
         self.lock().died = Some(reason);
     }
 
-    pub(crate) fn died(&self) -> Option<String> {
-        self.lock().died.clone()
-    }
-
     pub(crate) fn health(&self, now: Instant) -> Health {
         let state = self.lock();
         if let Some(reason) = &state.died {
             return Health::Died { reason: reason.clone() };
         }
         let silence = now.saturating_duration_since(state.last);
-        let most = SILENCE_MIN.max(state.interval_p99.saturating_mul(SILENCE_FACTOR));
+        let most = SILENCE_MIN.max(state.step.saturating_mul(SILENCE_FACTOR));
         if state.busy && silence > most {
             let reason = format!("the engine has work but has completed no step for {silence:.1?}");
             return Health::Sick { reason };

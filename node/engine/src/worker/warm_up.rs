@@ -15,6 +15,7 @@ impl Worker {
     /// leased yet: one to fill caches, then one that counts, one after some context, one token.
     pub(super) fn warm_up(&mut self, chunk: usize) {
         let room = self.context.min(self.pool.slots() * crate::pool::BLOCK);
+        let pieces = u32::try_from(chunk.div_ceil(64)).unwrap_or(u32::MAX);
         let chunk = chunk.clamp(1, 64).min(room);
         let far = CONTEXT.min(room - chunk);
         self.try_out(0, chunk);
@@ -24,7 +25,9 @@ impl Worker {
             let elapsed = begun.elapsed();
             let (prefill, decode) = if rows > 1 { (rows, 0) } else { (0, rows) };
             self.meter.step(Step { prefill, decode, context, elapsed });
+            self.longest_step = self.longest_step.max(elapsed.saturating_mul(pieces));
         }
+        self.pulse.beat(Instant::now(), self.longest_step);
         self.report_load();
     }
 

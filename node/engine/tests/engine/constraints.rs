@@ -206,7 +206,6 @@ fn the_form_ends_the_answer() {
 fn the_mock_engine_answers_as_written() {
     let dram = kernels::Pool::new(16 << 10, 16).unwrap();
     let house = House::mock(&Arc::clone(&TINY), dram, |config| config);
-    assert!(!house.engine().constrains());
     let mut any = house.ask(&prompt(30), 8);
     any.constraint = Some(form(&json!({"type": "null"})));
     assert_eq!(any.submit().answer().tokens.len(), 8);

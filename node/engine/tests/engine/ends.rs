@@ -87,11 +87,11 @@ fn a_panic_fails_all_sequences_and_nothing_else() {
     });
     assert!(reason.contains("planted"), "{reason}");
     let last = std::iter::from_fn(|| other.next()).last();
-    assert!(matches!(last, Some(StreamItem::Failed(Refusal::Failed(_)))), "{last:?}");
+    assert!(matches!(last, Some(StreamItem::Failed(Refusal::Crashed(_)))), "{last:?}");
     other.wait_released();
     assert!(matches!(house.engine().health(), Health::Died { .. }));
     let refusal = house.ask(&prompt(20), 2).try_submit().err();
-    assert_eq!(refusal, Some(Refusal::Failed(reason)));
+    assert_eq!(refusal, Some(Refusal::Gone));
     drop(bomb);
 }
 

@@ -8,7 +8,7 @@ use protocol::constraint::Constraint;
 use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::id::{EngineId, NodeId, RequestId};
-use protocol::op::{Arriving, Copied, EngineEvent, EngineOp, Grant, LeaseId, OpId};
+use protocol::op::{Arriving, Copied, EngineEvent, EngineOp, Grant, Kv, LeaseId, OpId};
 use protocol::prompt::{Finish, FinishReason, Limits, Refusal, Sampling, Started, StreamItem};
 use protocol::time::Time;
 use serde::Deserialize;
@@ -321,7 +321,12 @@ impl Ask<'_> {
         let (lease, slots) = (self.lease, self.slots.clone());
         self.house.engine().submit(Job {
             request: RequestId(u128::from(lease.0)),
-            grant: Grant { lease, slots: self.slots, ready: self.ready, arriving: self.arriving },
+            kv: Kv::Slots(Grant {
+                lease,
+                slots: self.slots,
+                ready: self.ready,
+                arriving: self.arriving,
+            }),
             prompt: self.prompt.into(),
             resumed: self.resumed,
             sampling: self.sampling,

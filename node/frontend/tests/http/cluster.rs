@@ -10,8 +10,7 @@ use futures::future::BoxFuture;
 use model::Model;
 use protocol::controls::Logprobs;
 use protocol::hash::{ClientSalt, RoutingKey, Token, tenant_salt};
-use protocol::id::{EngineId, Incarnation, NodeId, Target, TenantId};
-use protocol::plan::{Estimate, Placed, Plan};
+use protocol::id::{NodeId, TenantId};
 use protocol::prompt::{Finish, FinishReason, Prompt, PromptSources, Refusal, Started, StreamItem};
 use protocol::time::Span;
 use serde_json::Value;
@@ -312,16 +311,10 @@ impl Cluster for Fake {
 }
 
 fn served(items: mpsc::Receiver<StreamItem>) -> Served {
-    let incarnation = Incarnation { counter: 1, nonce: 1 };
-    let target = Target { node: NodeId([7; 32]), incarnation, engine: EngineId(0), dp_rank: 0 };
-    let plan =
-        Plan { prefill: target, decode: target, sources: vec![], estimate: Estimate::default() };
-    let placed = Placed { plan, outcome: "kv".into() };
     Served {
         items,
         serving_node: "server".into(),
         outcome: "kv: lowest of 3".into(),
-        placed,
         without_controls: false,
     }
 }

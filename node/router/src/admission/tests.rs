@@ -6,7 +6,7 @@ fn at(ms: u64) -> Time {
 }
 
 fn arrival(id: u128, strict: u32, priority: i32, uncached: u32) -> Arrival {
-    Arrival { id: RequestId(id), strict, priority, uncached }
+    Arrival { id: RequestId(id), strict, priority, uncached, alone: false }
 }
 
 fn arrive(id: u128, strict: u32, priority: i32, uncached: u32) -> In {
@@ -191,4 +191,17 @@ proptest! {
             prop_assert_eq!(queue.stats().running, running.len() as u64);
         }
     }
+}
+
+#[test]
+fn a_request_that_must_run_alone_waits_for_an_empty_engine_and_keeps_it_so() {
+    let mut queue = Queue::new(Config { window: 4, ..Config::default() });
+    assert_eq!(run(&mut queue, at(0), arrive(0, 0, 0, 1)), [Out::Admit(RequestId(0))]);
+    let alone = In::Arrive(Arrival { alone: true, ..arrival(1, 0, 0, 1) });
+    for (ms, input) in [(1, alone), (2, arrive(2, 0, 0, 1)), (3, arrive(3, 0, 0, 1))] {
+        assert_eq!(run(&mut queue, at(ms), input), []);
+    }
+    assert_eq!(run(&mut queue, at(4), In::Done(RequestId(0))), [Out::Admit(RequestId(1))]);
+    let rest = [2, 3].map(|id| Out::Admit(RequestId(id)));
+    assert_eq!(run(&mut queue, at(5), In::Done(RequestId(1))), rest);
 }

@@ -1,5 +1,5 @@
-//! Every request is answered exactly once, and its tokens are those that a lone engine with nothing
-//! cached gives: so no wrong byte was used.
+//! Every request gets one last item, and each position of its answer once. Its tokens are those that a
+//! lone engine with nothing cached gives: so no wrong byte was used.
 
 use crate::host::engine_config;
 use crate::scenario::Scenario;
@@ -25,6 +25,9 @@ struct Request {
     prompt: Prompt,
     tokens: Vec<Token>,
     started: bool,
+    /// A node of the last release took a part of the answer for prompt, and the mock engine draws
+    /// the length of an answer from its prompt.
+    any_length: bool,
     end: End,
 }
 
@@ -43,8 +46,13 @@ impl Answers {
     }
 
     pub(super) fn asked(&mut self, prompt: &Prompt) {
-        let request =
-            Request { prompt: prompt.clone(), tokens: Vec::new(), started: false, end: End::Open };
+        let request = Request {
+            prompt: prompt.clone(),
+            tokens: Vec::new(),
+            started: false,
+            any_length: false,
+            end: End::Open,
+        };
         self.requests.insert(prompt.id, request);
     }
 
@@ -53,6 +61,10 @@ impl Answers {
         if let Some(request) = self.requests.get_mut(id) {
             request.end = End::Excused;
         }
+    }
+
+    pub(super) fn continued_on_older(&mut self, id: &RequestId) {
+        self.requests.get_mut(id).into_iter().for_each(|request| request.any_length = true);
     }
 
     pub(super) fn refused(&mut self, id: &RequestId) -> Result<(), String> {
@@ -97,31 +109,42 @@ impl Answers {
                 }
                 request.tokens.extend(tokens);
             }
+            StreamItem::Resumed(resumed) => {
+                let told = resumed.started.prompt.total() as usize;
+                let given = request.prompt.tokens.len() + request.tokens.len();
+                if told != given {
+                    return Err(format!("{id:?} goes on at position {told} instead of {given}"));
+                }
+            }
             StreamItem::Logprobs(_) => {}
-            StreamItem::Failed(_) => request.end = End::Answered,
+            StreamItem::Failed(_) => return self.verify(id, None),
             StreamItem::Finished(finish) => {
                 request.end = End::Answered;
                 if finish.output_tokens as usize != request.tokens.len() {
                     let (told, got) = (finish.output_tokens, request.tokens.len());
                     return Err(format!("{id:?} reported {told} tokens but sent {got}"));
                 }
-                return self.verify(id, finish.reason);
+                return self.verify(id, Some(finish.reason));
             }
         }
         Ok(())
     }
 
-    fn verify(&mut self, id: &RequestId, reason: FinishReason) -> Result<(), String> {
+    /// Without a `reason` the answer broke off.
+    fn verify(&mut self, id: &RequestId, reason: Option<FinishReason>) -> Result<(), String> {
         let Some(request) = self.requests.remove(id) else { return Ok(()) };
         let (expected, why) = reference(&self.config, &request.prompt)?;
         let wrong = expected.iter().zip(&request.tokens).position(|(a, b)| a != b);
         let verdict = match wrong {
             Some(at) => Err(format!("{id:?}: token {at} of its answer is wrong")),
+            None if reason.is_none() || request.any_length => Ok(()),
             None if expected.len() != request.tokens.len() => {
                 let (want, got) = (expected.len(), request.tokens.len());
                 Err(format!("{id:?} ends after {got} tokens instead of {want}"))
             }
-            None if why != reason => Err(format!("{id:?} ends with {reason:?} instead of {why:?}")),
+            None if Some(why) != reason => {
+                Err(format!("{id:?} ends with {reason:?} instead of {why:?}"))
+            }
             None => Ok(()),
         };
         self.over.insert(*id, request.tokens);

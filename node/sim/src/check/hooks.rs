@@ -10,11 +10,13 @@ use protocol::event::{BlockEvent, Holder, MemberView};
 use protocol::hash::{GRANULE, PrefixHash, Token};
 use protocol::id::{EngineId, NodeId, RequestId};
 use protocol::op::{EngineEvent, EngineOp, LeaseId};
-use protocol::plan::Placed;
 use protocol::prompt::{Prompt, Refusal, Started, StreamItem};
 use protocol::time::{Span, Time};
+use protocol::wire::handshake::VERSION;
+use protocol::wire::serve::ServeRequest;
 use router::admission;
 use std::collections::BTreeMap;
+use wiring::request::ask;
 
 /// Claims of requests that are not granted yet.
 pub(super) type Pending = BTreeMap<(usize, LeaseId), (EngineId, Vec<(Vec<PrefixHash>, Span)>)>;
@@ -70,6 +72,7 @@ impl Watch {
 
     /// A process is gone with all that it had in memory.
     pub(crate) fn host_gone(&mut self, host: usize) {
+        self.attempts.host_gone(host);
         self.slots.host_gone(host);
         self.writes.host_gone(host);
         self.pins.host_gone(host);
@@ -317,18 +320,27 @@ impl World {
         }
     }
 
-    /// A choice is compared with what an all-knowing router would see.
-    pub(crate) fn watch_placed(&mut self, h: usize, id: RequestId, placed: &Placed) {
+    pub(crate) fn watch_ask(&mut self, h: usize, id: u64, out: &[ask::Out], over: bool) {
         self.watch.at(self.now);
+        let verdict = self.watch.attempts.step((h, id), out, over);
+        self.watch.judge("attempts", h, verdict);
+    }
+
+    /// An attempt is sent in a wire version. Its place is compared with what an all-knowing router
+    /// would see.
+    pub(crate) fn watch_placed(&mut self, request: &ServeRequest, version: u16) {
+        let ServeRequest { prompt, placed, resumed, .. } = request;
+        if *resumed > 0 && version < VERSION {
+            self.watch.answers.continued_on_older(&prompt.id);
+        }
         self.watch.figures.placed += 1;
         let nodes = self.hosts.len() as u64;
         // On large clusters only some choices are looked at: each looks at every node.
         if !self.watch.figures.placed.is_multiple_of(nodes.div_ceil(8).max(1)) {
             return;
         }
-        let Some(live) = self.hosts.get(h).and_then(|host| host.live.as_ref()) else { return };
-        let Some(prefix) = live.prefix_of(&id) else { return };
-        let (keys, tokens) = (self.block_keys(&prefix.0), prefix.1);
+        let tokens = u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX);
+        let keys = self.block_keys(&prompt.prefix);
         let offers: Vec<(NodeId, u16, Offer)> = self.offers(&keys);
         let target = placed.plan.prefill;
         let chosen = offers.iter().find(|(n, e, _)| (*n, *e) == (target.node, target.engine.0));

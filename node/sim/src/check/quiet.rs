@@ -14,9 +14,7 @@ impl World {
     pub(crate) fn unrest(&mut self) -> Option<Unrest> {
         if let Some(id) = self.clients.open.keys().next() {
             let h = self.clients.open.get(id).map_or(0, |open| open.host);
-            let live = self.hosts.get(h).and_then(|host| host.live.as_ref());
-            let ask = live.and_then(|live| live.asks.get(id)).map(|ask| ask.words());
-            return Some(("liveness", h, format!("{id:?} never finished: {ask:?}")));
+            return Some(("liveness", h, format!("{id:?} never finished")));
         }
         if let Some(agent) = self.clients.agents.iter().position(|agent| agent.is_asking()) {
             let tries = self.clients.agents.get(agent).map_or(0, |agent| agent.tries());
@@ -40,12 +38,12 @@ impl World {
         let live = self.hosts.get(h)?.live.as_ref()?;
         let tables = [
             (live.asks.len(), "requests received by this node"),
+            (live.runs.len(), "attempts"),
+            (live.leases.len(), "jobs"),
+            (live.admission.stats().running as usize, "batch slots"),
             (live.fetches.len(), "fetches"),
             (live.lendings.len(), "reads by peers"),
         ];
-        if let Some(run) = live.runs.values().next() {
-            return Some(("liveness", h, format!("a request is still running: {}", run.words())));
-        }
         if let Some((count, what)) = tables.into_iter().find(|(count, _)| *count > 0) {
             return Some(("liveness", h, format!("{count} {what} never finished")));
         }

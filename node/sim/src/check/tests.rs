@@ -59,8 +59,9 @@ fn memory_is_written_only_while_an_operation_has_it() {
 #[test]
 fn the_order_of_admission_is_bounded() {
     let scenario = Scenario::default();
-    let arrive =
-        |id, strict| In::Arrive(Arrival { id: RequestId(id), strict, priority: 0, uncached: 1 });
+    let arrive = |id, strict| {
+        In::Arrive(Arrival { id: RequestId(id), strict, priority: 0, uncached: 1, alone: false })
+    };
     let mut order = queue::Order::new(&scenario);
     order.input(0, Time(0), &arrive(1, 0));
     order.input(0, Time::ZERO + Span::secs(5), &arrive(2, 0));

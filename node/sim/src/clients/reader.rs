@@ -67,6 +67,10 @@ impl World {
         }
     }
 
+    fn hold_back(&mut self, h: usize, id: RequestId, held: bool) {
+        self.ask_of(h, id).into_iter().for_each(|ask| self.block_ask(h, ask, held));
+    }
+
     fn reader_takes(&mut self, id: RequestId, item: StreamItem) {
         let Some(open) = self.clients.open.get_mut(&id) else { return };
         open.reader.items += 1;

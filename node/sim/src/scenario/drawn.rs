@@ -91,5 +91,6 @@ impl Scenario {
             faults.downgrades_per_minute = 10.0 * dice.unit();
             self.cluster.level_after_s = 3;
         }
+        faults.drains_per_minute = if dice.share(0.4) { 30.0 * dice.unit() } else { 0.0 };
     }
 }

@@ -38,6 +38,8 @@ pub struct Faults {
     pub crashes_per_minute: f64,
     /// Share of crashes after which the blocks on disk are gone (0).
     pub disk_lost: f64,
+    /// Nodes that drain, stop and come back (0).
+    pub drains_per_minute: f64,
     /// Engines that die and are started again (0).
     pub engine_deaths_per_minute: f64,
     /// Second processes that start with a copy of a node's folder (0).
@@ -109,6 +111,7 @@ impl Faults {
             ("clock_jumps", |f| f.clock_jumps_per_minute = 0.0),
             ("crashes", |f| f.crashes_per_minute = 0.0),
             ("disk_lost", |f| f.disk_lost = 0.0),
+            ("drains", |f| f.drains_per_minute = 0.0),
             ("engine_deaths", |f| f.engine_deaths_per_minute = 0.0),
             ("twins", |f| f.twins_per_minute = 0.0),
             ("rollbacks", |f| f.rollbacks_per_minute = 0.0),
@@ -161,6 +164,7 @@ impl Faults {
             ("faults.freezes_per_minute", self.freezes_per_minute),
             ("faults.clock_jumps_per_minute", self.clock_jumps_per_minute),
             ("faults.crashes_per_minute", self.crashes_per_minute),
+            ("faults.drains_per_minute", self.drains_per_minute),
             ("faults.engine_deaths_per_minute", self.engine_deaths_per_minute),
             ("faults.twins_per_minute", self.twins_per_minute),
             ("faults.rollbacks_per_minute", self.rollbacks_per_minute),

@@ -41,6 +41,19 @@ fn a_calm_cluster_serves_everything_from_caches_and_close_to_the_all_knowing_rou
 }
 
 #[test]
+fn streams_outlive_nodes_that_die_or_drain_and_engines_that_die() {
+    let mut scenario = Scenario { nodes: 7, seconds: 30, ..Scenario::default() };
+    scenario.workload.sessions = 40;
+    scenario.workload.output_tokens = 150;
+    scenario.faults.crashes_per_minute = 8.0;
+    scenario.faults.drains_per_minute = 8.0;
+    scenario.faults.engine_deaths_per_minute = 8.0;
+    let figures = fine(&scenario, 1).figures;
+    assert!(figures["sequences_resumed"] >= 5.0, "{figures:?}");
+    assert_eq!(figures["streams_broken"], 0.0);
+}
+
+#[test]
 fn equal_seeds_give_equal_digests_and_others_do_not() {
     let scenario = Scenario { seconds: 5, ..Scenario::drawn(5) };
     let reports = [fine(&scenario, 5), fine(&scenario, 5), fine(&scenario, 6)];

@@ -61,6 +61,8 @@ plants! {
     wrong_record: WrongRecord;
     deny_record: DenyRecord;
     guess_absent: GuessAbsent;
+    repeat_token: RepeatToken;
+    attempt_left_open: AttemptLeftOpen;
 }
 
 /// Without a bug the same scenarios are fine: a checker that always fails proves nothing.

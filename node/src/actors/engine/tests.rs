@@ -1,7 +1,6 @@
 use super::*;
 use kvstore::In;
 use std::sync::Mutex;
-use std::time::Duration;
 
 /// Notes what it is told, in order; keeps the permits of what it has not handled.
 struct Store {
@@ -9,35 +8,13 @@ struct Store {
     unhandled: Mutex<Vec<OwnedSemaphorePermit>>,
     mail: Arc<Semaphore>,
     running: Mutex<Vec<u32>>,
-    died: Mutex<bool>,
-}
-
-const ENGINE: EngineId = EngineId(0);
-
-impl Ear for Store {
-    fn note_load(&self, _: EngineId, load: EngineLoad) {
-        self.running.lock().unwrap().push(load.running);
-    }
-
-    fn engine_died(&self, _: EngineId) {
-        *self.died.lock().unwrap() = true;
-    }
-
-    fn mail(&self) -> &Arc<Semaphore> {
-        &self.mail
-    }
-
-    fn tell(&self, input: In, permit: Option<OwnedSemaphorePermit>) {
-        self.told.lock().unwrap().push(input);
-        self.unhandled.lock().unwrap().extend(permit);
-    }
 }
 
 struct Bench {
     store: Arc<Store>,
     events: mpsc::Sender<EngineEvent>,
     releases: mpsc::UnboundedSender<LeaseId>,
-    shell: tokio::task::JoinHandle<()>,
+    shell: tokio::task::JoinHandle<String>,
 }
 
 fn bench(places: usize) -> Bench {
@@ -46,11 +23,22 @@ fn bench(places: usize) -> Bench {
         unhandled: Mutex::default(),
         mail: Arc::new(Semaphore::new(places)),
         running: Mutex::default(),
-        died: Mutex::default(),
     });
     let (events, receiver) = mpsc::channel(1024);
     let (releases, released) = mpsc::unbounded_channel();
-    let shell = tokio::spawn(run(store.clone(), ENGINE, receiver, released));
+    let heard = store.clone();
+    let shell = tokio::spawn(async move {
+        let relay = Relay {
+            engine: EngineId(0),
+            mail: &heard.mail,
+            load: |load: EngineLoad| heard.running.lock().unwrap().push(load.running),
+            store: |input, permit: Option<OwnedSemaphorePermit>| {
+                heard.told.lock().unwrap().push(input);
+                heard.unhandled.lock().unwrap().extend(permit);
+            },
+        };
+        relay.run(receiver, released).await
+    });
     Bench { store, events, releases, shell }
 }
 
@@ -116,26 +104,17 @@ async fn load_and_death_are_told_to_the_node_too() {
     bench.events.try_send(EngineEvent::Load(load)).unwrap();
     bench.settle().await;
     assert_eq!(*bench.store.running.lock().unwrap(), [3]);
-    assert!(!*bench.store.died.lock().unwrap());
     bench.events.try_send(EngineEvent::Died("no memory".into())).unwrap();
-    bench.settle().await;
-    assert!(*bench.store.died.lock().unwrap());
-    assert_eq!(bench.told(), 2, "the block manager hears both");
+    assert_eq!(bench.shell.await.unwrap(), "no memory");
+    assert!(bench.releases.send(LeaseId(4)).is_err(), "later releases go the direct way");
 }
 
-/// An engine that is gone gives up its leases one after another; none is forgotten.
 #[tokio::test(start_paused = true)]
-async fn leases_of_a_gone_engine_are_still_released() {
-    let Bench { store, events, releases, shell } = bench(1024);
-    events.try_send(sealed(1, 0)).unwrap();
-    for lease in 1..4 {
-        releases.send(LeaseId(lease)).unwrap();
-    }
-    drop(events);
-    tokio::time::timeout(Duration::from_secs(1), shell).await.unwrap().unwrap();
-    assert!(releases.send(LeaseId(4)).is_err(), "later ones go the direct way");
-    let told = store.told.lock().unwrap();
-    let released = told.iter().filter(|input| matches!(input, In::Released(_))).count();
-    assert_eq!((told.len(), released), (4, 3));
-    assert!(matches!(told.first(), Some(In::Engine(..))), "behind the event");
+async fn only_a_lasting_sickness_counts() {
+    let checks = std::cell::Cell::new(0u32);
+    let health = || match checks.replace(checks.get() + 1) {
+        ..100 if checks.get().is_multiple_of(CHECKS) => Health::Healthy,
+        check => Health::Sick { reason: check.to_string() },
+    };
+    assert_eq!(sickness(health).await, (99 + CHECKS).to_string());
 }

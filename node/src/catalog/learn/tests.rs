@@ -1,5 +1,5 @@
+use super::super::Offer;
 use super::super::shelf::Shelf;
-use super::super::{Offer, routing_id};
 use super::{Blob, LIST_MAX, NAME_MAX, Unlearnt, open, read, told};
 use bytes::Bytes;
 use model::Model;
@@ -10,7 +10,7 @@ fn card() -> ModelCard {
 }
 
 fn offer() -> Offer {
-    let routing = routing_id(&card().routing);
+    let routing = card().routing.id();
     Offer { routing, name: "far".into(), context: 0, holders: Vec::new() }
 }
 

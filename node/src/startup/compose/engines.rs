@@ -1,30 +1,69 @@
 //! Starts the engine that the configuration names.
 
+use super::{Served, disk};
+use crate::actors::engine::{EVENTS_MAX, Started, Starter};
+use crate::catalog::Own;
+use crate::clock::Clock;
 use crate::config::{Config, EngineConfig};
 use crate::fault::Fault;
-use crate::files;
-use crate::limits::{Wanted, fit_threads};
-use engine::{Embedded, EmbeddedConfig, Engine, MockConfig, MockEngine, Scripts};
+use crate::limits::{Memory, Wanted, fit_threads};
+use crate::{files, models};
+use engine::{Embedded, EmbeddedConfig, MockConfig, MockEngine, Scripts};
 use kernels::Pool;
 use model::Model;
 use protocol::block::StorageNamespace;
 use protocol::id::EngineId;
-use protocol::op::EngineEvent;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::mpsc::Sender;
+use tokio::sync::mpsc;
+
+/// Reads the model and starts the engine. Slow, and blocking.
+pub(super) fn start(config: &Config, clock: Clock) -> Result<Served, Fault> {
+    if config.engine.kind != "none" {
+        return resident(config, clock);
+    }
+    if !config.engine.model.is_empty() {
+        tracing::warn!(
+            "the model setting is ignored: a node without an engine serves the models of other nodes"
+        );
+    }
+    Ok(Served::default())
+}
+
+/// An engine whose KV cache this node manages, and the tiers below it.
+fn resident(config: &Config, clock: Clock) -> Result<Served, Fault> {
+    let settings = &config.engine;
+    tracing::info!(model = models::wanted(settings), "loading the model");
+    let models::Opened { model, name, aliases } = models::open(settings)?;
+    let storage = storage(settings, &model);
+    let dram_bytes = Memory::read().fit_dram(&memory(config, &model, &storage))?;
+    let dram = tiers::dram_pool(dram_bytes, &storage)
+        .map_err(|error| Fault::new(error, "change dram.mib"))?;
+    let disk = disk::start(config, &storage, &model.routing().id(), &dram, clock)?;
+    let starter = starter(settings, &name, model.clone(), dram.clone(), clock.epoch())?;
+    let started = starter()?;
+    let context = started.engine.spec().context;
+    tracing::info!(
+        "the context is {context} tokens; for longer prompts, both the model's limit ({}) and {} must allow them",
+        model.config().max_position,
+        if settings.is_mock() { "engine.mock.kv_tokens" } else { "engine.kv_tokens" },
+    );
+    let format = models::format(settings, &model);
+    let own = Own::new(&model, (&name, &aliases), format, context, Clock::unix().0);
+    Ok(Served { model: Some(own), dram: Some(dram), engines: vec![(started, starter)], disk })
+}
 
 /// The form of the blocks of the engine that is configured.
-pub(super) fn storage(config: &EngineConfig, model: &Model) -> StorageNamespace {
+fn storage(config: &EngineConfig, model: &Model) -> StorageNamespace {
     match config.is_mock() {
-        true => mock_config(config, EngineId(0), "", Instant::now()).storage(),
+        true => mock_config(config, "", Instant::now()).storage(),
         false => engine::storage_namespace(model.config()),
     }
 }
 
 /// The memory that the engine and the DRAM tier take when they are full.
-pub(super) fn memory(config: &Config, model: &Model, storage: &StorageNamespace) -> Wanted {
+fn memory(config: &Config, model: &Model, storage: &StorageNamespace) -> Wanted {
     let (dram, block) = (config.dram.mib.saturating_mul(1 << 20), storage.block_bytes);
     if config.engine.is_mock() {
         return Wanted { weights: 0, kv_pool: 0, dram, block };
@@ -38,44 +77,43 @@ pub(super) fn memory(config: &Config, model: &Model, storage: &StorageNamespace)
     Wanted { weights, kv_pool: blocks.saturating_mul(block), dram, block }
 }
 
-/// What every engine is started with.
-pub(super) struct Start {
-    pub(super) id: EngineId,
-    pub(super) name: String,
-    pub(super) model: Arc<Model>,
-    pub(super) dram: Arc<Pool>,
-    pub(super) epoch: Instant,
-    pub(super) events: Sender<EngineEvent>,
-}
-
-/// Loads what it needs and starts it. Slow, and blocking.
-pub(super) fn start(config: &EngineConfig, start: Start) -> Result<Arc<dyn Engine>, Fault> {
-    let Start { id, name, model, dram, epoch, events } = start;
+fn starter(
+    config: &EngineConfig,
+    name: &str,
+    model: Arc<Model>,
+    dram: Arc<Pool>,
+    epoch: Instant,
+) -> Result<Starter, Fault> {
     if config.is_mock() {
-        let mut settings = mock_config(config, id, &name, epoch);
+        let mut settings = mock_config(config, name, epoch);
         if !config.mock.script.as_os_str().is_empty() {
             settings.scripts = Some(Arc::new(read_script(&config.mock.script, &model)?));
         }
-        let started = MockEngine::start(&model, dram, &settings, events);
-        return match started {
-            Ok(engine) => Ok(engine),
-            Err(error) => Err(Fault::new(error, "check the [engine.mock] section and --model")),
-        };
+        return Ok(Arc::new(move || {
+            let (sender, events) = mpsc::channel(EVENTS_MAX);
+            let engine =
+                MockEngine::start(&model, dram.clone(), &settings, sender).map_err(|error| {
+                    Fault::new(error, "check the [engine.mock] section and --model")
+                })?;
+            Ok(Started { engine, events, window: settings.max_batch })
+        }));
     }
     let settings = EmbeddedConfig {
         kv_tokens: config.kv_tokens,
         threads: fit_threads(config.threads),
         max_batch: config.max_batch,
         prefill_chunk: config.prefill_chunk,
-        ..EmbeddedConfig::new(id, name, epoch)
+        ..EmbeddedConfig::new(EngineId(0), name, epoch)
     };
-    match Embedded::start(model, dram, settings, events) {
-        Ok(engine) => Ok(engine),
-        Err(error) => Err(Fault::new(error, "check the [engine] section and --model")),
-    }
+    Ok(Arc::new(move || {
+        let (sender, events) = mpsc::channel(EVENTS_MAX);
+        let engine = Embedded::start(model.clone(), dram.clone(), settings.clone(), sender)
+            .map_err(|error| Fault::new(error, "check the [engine] section and --model"))?;
+        Ok(Started { engine, events, window: settings.max_batch.try_into().unwrap_or(u32::MAX) })
+    }))
 }
 
-fn mock_config(config: &EngineConfig, id: EngineId, name: &str, epoch: Instant) -> MockConfig {
+fn mock_config(config: &EngineConfig, name: &str, epoch: Instant) -> MockConfig {
     let settings = &config.mock;
     MockConfig {
         kv_tokens: settings.kv_tokens,
@@ -85,7 +123,7 @@ fn mock_config(config: &EngineConfig, id: EngineId, name: &str, epoch: Instant) 
         max_batched_tokens: settings.max_batched_tokens,
         answer_tokens: settings.answer_tokens,
         timing: settings.timing(),
-        ..MockConfig::new(id, name, epoch)
+        ..MockConfig::new(EngineId(0), name, epoch)
     }
 }
 

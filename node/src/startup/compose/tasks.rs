@@ -1,6 +1,7 @@
 //! The tasks of a running node that belong to no request.
 
 use crate::actors;
+use crate::actors::engine::{Started, Starter};
 use crate::actors::shell::{self, Mail};
 use crate::catalog::{self, offers_differ};
 use crate::clock::Clock;
@@ -11,10 +12,8 @@ use crate::startup::reconnect::Search;
 use crate::startup::{duplicate, put};
 use crate::switchboard::{FetchOrder, News};
 use protocol::event::MemberState;
-use protocol::id::{EngineId, Incarnation, NodeId};
-use protocol::op::EngineEvent;
+use protocol::id::{Incarnation, NodeId};
 use protocol::trust::MemberCert;
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -32,7 +31,7 @@ pub(super) fn start(
     happened: mpsc::Receiver<rim::Happened>,
     news: mpsc::UnboundedReceiver<News>,
     fetches: mpsc::UnboundedReceiver<FetchOrder>,
-    events: Vec<(EngineId, mpsc::Receiver<EngineEvent>)>,
+    engines: Vec<(Started, Starter)>,
 ) {
     let (node, rim_commands) = (&search.node.clone(), search.rim.clone());
     node.board.send(Input::Gossip(gossip::In::WallClock(Clock::unix())));
@@ -44,14 +43,9 @@ pub(super) fn start(
             }));
         }
     }
-    let mut ways = BTreeMap::new();
-    for (engine, receiver) in events {
-        // At most one message per lease.
-        let (way, releases) = mpsc::unbounded_channel();
-        ways.insert(engine, way);
-        spawn(node, actors::engine::run(node.clone(), engine, receiver, releases));
+    for (started, starter) in engines {
+        spawn(node, actors::engine::supervise(node.clone(), started, starter));
     }
-    node.board.connect_releases(ways);
     spawn(node, hear(node.clone(), happened));
     spawn(node, follow_news(node.clone(), rim_commands, news));
     spawn(node, actors::fetch::run(node.clone(), fetches));
@@ -91,9 +85,14 @@ async fn watch_machines(node: Arc<Node>) {
 /// Passes what the rim hears on to the machine that it is for, each with a permit of its mailbox.
 async fn hear(node: Arc<Node>, mut happened: mpsc::Receiver<rim::Happened>) {
     while let Some(event) = happened.recv().await {
+        let link = |peer, up| {
+            let (gossip, router) = wiring::link(peer, up);
+            node.board.send(Input::Router(router));
+            Input::Gossip(gossip)
+        };
         let input = match event {
-            rim::Happened::Connected(peer) => Input::Gossip(gossip::In::Connected(peer)),
-            rim::Happened::Disconnected(peer) => Input::Gossip(gossip::In::Disconnected(peer)),
+            rim::Happened::Connected(peer) => link(peer, true),
+            rim::Happened::Disconnected(peer) => link(peer, false),
             rim::Happened::Direct(from, frame) => wiring::hear(from, frame),
             rim::Happened::Published(from, frame) => {
                 Input::Gossip(gossip::In::Published { from, frame })
@@ -252,13 +251,7 @@ async fn report(node: Arc<Node>) {
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;
-        let blocks = crate::status::blocks(&node).await;
-        node.board.send(Input::Gossip(gossip::In::Report {
-            engines: node.engine_reports(),
-            owed_bytes: node.owed.load(Ordering::Relaxed),
-            blocks,
-            draining: node.is_draining(),
-        }));
+        node.report().await;
         for path in node.transfer.paths() {
             node.board.send(Input::Router(router::In::Path {
                 node: path.node,

@@ -61,6 +61,8 @@ fn request(tokens: &[Token]) -> ServeRequest {
             outcome: String::new(),
         },
         bounced: false,
+        resumed: 0,
+        crashes: 0,
     }
 }
 

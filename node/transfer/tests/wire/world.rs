@@ -247,7 +247,7 @@ impl Host for TestHost {
     /// Sends one `Tokens` per token of the prompt, then hangs when the prompt's model is `hang`.
     fn serve(
         &self,
-        _from: NodeId,
+        _version: u16,
         request: ServeRequest,
         answers: mpsc::Sender<ServeAnswer>,
     ) -> BoxFuture<'_, ()> {
@@ -355,5 +355,7 @@ pub(crate) fn request(model: &str, tokens: u32) -> ServeRequest {
             outcome: String::new(),
         },
         bounced: false,
+        resumed: 0,
+        crashes: 0,
     }
 }

@@ -60,7 +60,7 @@ fn the_first_answer_whose_conditions_hold_is_played() {
         let scripts = scripts.unwrap();
         let answer = |messages: &[(&str, &str)]| {
             let script = scripts.choose(&prompt(&model, messages), 0);
-            said(&model, script.as_deref()).unwrap()
+            said(&model, script.map(|(script, _)| script).as_deref()).unwrap()
         };
         assert_eq!(answer(&first), "weather");
         assert_eq!(answer(&second), "second weather");

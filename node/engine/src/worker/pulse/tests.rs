@@ -38,5 +38,4 @@ fn death_is_final() {
     pulse.die("reason".into());
     pulse.beat(start, Duration::ZERO);
     assert_eq!(pulse.health(start), Health::Died { reason: "reason".into() });
-    assert_eq!(pulse.died().as_deref(), Some("reason"));
 }

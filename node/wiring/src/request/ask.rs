@@ -1,0 +1,517 @@
+//! A request on its entry node. It opens an attempt at the best place and passes the items on. When
+//! the attempt ends early, it opens the next one from the prompt and the tokens so far. Sampling
+//! depends only on the position, so the client gets the same answer.
+
+use super::crashes::{ALONE_AFTER, REMEMBERED};
+use super::{Context, count};
+use protocol::controls::Logprobs;
+use protocol::event::MemberState;
+use protocol::hash::{RoutingKey, Token};
+use protocol::id::{NodeId, Target};
+use protocol::machine::Machine;
+use protocol::plan::Placed;
+use protocol::prompt::{
+    Cause, Finish, FinishReason, Prompt, PromptSources, Refusal, Resumed, StreamItem,
+};
+use protocol::time::{Span, Time};
+use protocol::wire::handshake::VERSION;
+use protocol::wire::serve::{ServeAnswer, ServeRequest};
+use router::InFlight;
+use std::sync::Arc;
+
+/// The request ends with this loss, so that a prompt that kills engines or nodes stops there.
+const LOSSES_MAX: usize = 3;
+/// Between two looks at the serving node, at other places, or at a client that does not read.
+const LOOK_EVERY: Span = Span::millis(100);
+/// Looks for a place after a setback: ten seconds, in which an engine or a node can restart.
+const LOOKS_MAX: u32 = 100;
+/// The same for a new request: a heartbeat, which may tell of a node that is back. After a second
+/// the frontend would begin the stream and could no longer answer 503.
+const FIRST_LOOKS_MAX: u32 = 6;
+/// Longest wait for a client to take an item. All buffers between it and the engine are full by
+/// then, and its request holds a batch slot and KV slots. A socket tells of room only when much of
+/// its send buffer is free, so a client that reads a few kB/s looks like one that reads nothing.
+pub const TAKEN_WITHIN: Span = Span::secs(60);
+/// The same while others wait for a batch slot.
+const TAKEN_WITHIN_WHILE_WANTED: Span = Span::secs(10);
+
+/// Where a request may run.
+#[derive(Clone, Debug)]
+pub struct Route {
+    /// Digest of its model's routing namespace.
+    pub routing: [u8; 32],
+    /// The key of its prefix hashes.
+    pub key: RoutingKey,
+    /// On this node and no other (`nvext.target`).
+    pub only: Option<NodeId>,
+}
+
+/// What can happen to an [`Ask`].
+#[derive(Debug)]
+pub enum In {
+    /// From the open attempt.
+    Answer(ServeAnswer),
+    /// The open attempt's node cannot be reached, or its stream broke.
+    Lost,
+    /// The client's buffer is full (`true`), or has room again. Meanwhile the attempt is not read.
+    Blocked(bool),
+    /// The node stops.
+    Stop,
+    /// The client went away.
+    Cancel,
+}
+
+/// What an [`Ask`] wants done.
+#[derive(Debug)]
+pub enum Out {
+    /// Open an attempt. None is open.
+    Open(Box<ServeRequest>),
+    /// Close the open attempt and pass on no more of its answers.
+    Close,
+    /// For the client: one refusal, or the items of one stream.
+    Answer(ServeAnswer),
+    /// For logs and metrics: the attempt on this node ended early.
+    Setback(NodeId, Cause),
+    /// The client has not read for too long. The request is over, and it is told nothing more.
+    Stuck,
+}
+
+#[derive(Debug)]
+struct Attempt {
+    placed: Placed,
+    /// Counts the prefill against its target until it is done.
+    flight: Option<InFlight>,
+    /// Tokens that earlier attempts answered.
+    resumed: u32,
+    /// Held until their tokens come, which may never be.
+    logprobs: Option<Vec<Logprobs>>,
+    /// Looks in a row at which its node seemed gone and it had been silent.
+    silent: u8,
+    /// Its target was lost before and has not answered since. One death is one loss.
+    retry: bool,
+}
+
+/// A request on its entry node.
+#[derive(Debug)]
+pub struct Ask {
+    context: Arc<Context>,
+    prompt: Prompt,
+    route: Route,
+    attempt: Option<Attempt>,
+    answered: Vec<Token>,
+    /// Where the prompt's tokens came from, once the client has been told.
+    sources: Option<PromptSources>,
+    on_behalf: bool,
+    /// What to tell the client if no other attempt follows the last one.
+    refusal: Option<Refusal>,
+    /// The stream has left the attempt that began it.
+    moved: bool,
+    /// Why it left its last place, until it goes on.
+    cause: Option<Cause>,
+    /// The next target may not send the attempt back.
+    bounced: bool,
+    /// Nodes that are used only if there is no other, that are left out until the next look, and
+    /// that are left out for good.
+    busy: Vec<NodeId>,
+    tried: Vec<NodeId>,
+    failed: Vec<NodeId>,
+    /// The target of each loss.
+    losses: Vec<Target>,
+    crashes: u8,
+    /// Looks for a place since the last token.
+    looks: u32,
+    look_at: Time,
+    blocked_since: Option<Time>,
+    over: bool,
+}
+
+impl Ask {
+    fn new(context: Arc<Context>, prompt: Prompt, route: Route, now: Time) -> Self {
+        Self {
+            context,
+            prompt,
+            route,
+            attempt: None,
+            answered: Vec::new(),
+            sources: None,
+            on_behalf: false,
+            refusal: None,
+            moved: false,
+            cause: None,
+            bounced: false,
+            busy: Vec::new(),
+            tried: Vec::new(),
+            failed: Vec::new(),
+            losses: Vec::new(),
+            crashes: 0,
+            looks: 0,
+            look_at: now + LOOK_EVERY,
+            blocked_since: None,
+            over: false,
+        }
+    }
+
+    /// Takes a client's request.
+    pub fn start(
+        context: Arc<Context>,
+        prompt: Prompt,
+        route: Route,
+        now: Time,
+        out: &mut Vec<Out>,
+    ) -> Self {
+        let mut ask = Self::new(context, prompt, route, now);
+        match ask.context.crashes.of(&ask.prompt, 0, now) {
+            Ok(crashes) => {
+                ask.crashes = crashes;
+                ask.go_on(now, out);
+            }
+            Err(refusal) => ask.fail(refusal, out),
+        }
+        ask
+    }
+
+    /// Takes an attempt from an entry node of wire version 5, which cannot continue a stream.
+    pub fn on_behalf(
+        context: Arc<Context>,
+        request: ServeRequest,
+        route: Route,
+        now: Time,
+        out: &mut Vec<Out>,
+    ) -> Self {
+        let ServeRequest { prompt, placed, bounced, .. } = request;
+        let mut ask = Self { on_behalf: true, bounced, ..Self::new(context, prompt, route, now) };
+        ask.open(ask.prompt.clone(), placed, now, out);
+        ask
+    }
+
+    /// Whether it has nothing more to say.
+    pub fn is_over(&self) -> bool {
+        self.over
+    }
+
+    /// Whether the entry node of an older release still deals with setbacks itself.
+    pub fn is_on_behalf(&self) -> bool {
+        self.on_behalf && self.sources.is_none()
+    }
+
+    /// The prompt as it runs, which is without its controls if only older nodes could take it.
+    pub fn prompt(&self) -> &Prompt {
+        &self.prompt
+    }
+
+    /// The prompt with the answer so far.
+    fn continued(&self) -> Prompt {
+        let mut prompt = self.prompt.clone();
+        if !self.answered.is_empty() {
+            let answered = count(&self.answered);
+            let tokens = [prompt.tokens.as_slice(), &self.answered].concat();
+            prompt.prefix = Arc::new(self.route.key.chain(&prompt.prefix, &tokens));
+            prompt.tokens = Arc::new(tokens);
+            prompt.limits.max_tokens = prompt.limits.max_tokens.saturating_sub(answered);
+            prompt.hints.osl = prompt.hints.osl.map(|osl| osl.saturating_sub(answered).max(1));
+        }
+        prompt
+    }
+
+    /// The best place that is not in `avoid`. May remove the prompt's controls, but not in mid-answer.
+    fn place(&self, prompt: &mut Prompt, avoid: &[NodeId], now: Time) -> Result<Placed, Refusal> {
+        let Context { index, loads, policy, seed, .. } = &*self.context;
+        let mut avoid = [avoid, &self.tried, &self.failed].concat();
+        let mut fallbacks = [self.busy.clone(), loads.doubted(now)].concat();
+        if let Some(only) = self.route.only {
+            avoid.extend(loads.nodes().keys().filter(|node| **node != only));
+        }
+        if self.sources.is_some() {
+            // An older node takes the answer so far for a part of the prompt.
+            let matters = prompt.constraint.is_some() || prompt.controls.version() == VERSION;
+            let older = loads.older_than(VERSION);
+            if matters { avoid.extend(older) } else { fallbacks.extend(older) }
+        }
+        let seed = seed.wrapping_add(self.context.number());
+        router::place_with_fallbacks(loads, prompt, &avoid, &fallbacks, |prompt, avoid| {
+            let query = self.context.query(prompt, self.route.routing, avoid);
+            router::place(index, loads, &query, *policy, seed, now)
+        })
+    }
+
+    fn open(&mut self, prompt: Prompt, placed: Placed, now: Time, out: &mut Vec<Out>) {
+        let resumed = count(&self.answered);
+        let flight = Some(self.context.loads.placed(&placed, &prompt.prefix, now));
+        self.prompt.controls.clone_from(&prompt.controls);
+        let retry = self.losses.contains(&placed.plan.prefill) && self.looks < LOOKS_MAX;
+        self.attempt = Some(Attempt {
+            placed: placed.clone(),
+            flight,
+            resumed,
+            logprobs: None,
+            silent: 0,
+            retry,
+        });
+        let (bounced, crashes) = (self.bounced, self.crashes);
+        out.push(Out::Open(Box::new(ServeRequest { prompt, placed, bounced, resumed, crashes })));
+    }
+
+    /// Opens the next attempt, waits for a place, or ends the request.
+    fn go_on(&mut self, now: Time, out: &mut Vec<Out>) {
+        let mut prompt = self.continued();
+        match (self.place(&mut prompt, &[], now), self.refusal.clone()) {
+            (Ok(placed), _) => self.open(prompt, placed, now, out),
+            (Err(Refusal::NoTarget { .. }), None) if self.looks < FIRST_LOOKS_MAX => {}
+            (Err(refusal), None) => self.fail(refusal, out),
+            (Err(Refusal::TooLong { .. }), _) if self.sources.is_some() => {
+                self.finish(FinishReason::ContextFull, count(&self.answered), out);
+            }
+            // What the last place said is more telling than that no other is left.
+            (Err(_), Some(last @ Refusal::Failed(_))) => self.fail(last, out),
+            (Err(_), Some(last @ Refusal::Busy { .. })) if self.sources.is_none() => {
+                self.fail(last, out);
+            }
+            (Err(_), Some(last)) if self.looks >= LOOKS_MAX => self.fail(last, out),
+            (Err(_), Some(_)) => {}
+        }
+    }
+
+    /// Closes the open attempt, which ended early; `None` if that also ends the request.
+    fn close(&mut self, cause: Cause, refusal: Refusal, out: &mut Vec<Out>) -> Option<Attempt> {
+        let attempt = self.attempt.take()?;
+        out.extend([Out::Close, Out::Setback(attempt.placed.plan.prefill.node, cause)]);
+        let known = attempt.retry && matches!(cause, Cause::Lost | Cause::Gone);
+        self.losses.extend((cause.is_loss() && !known).then_some(attempt.placed.plan.prefill));
+        self.bounced |= matches!(cause, Cause::Busy | Cause::Drained | Cause::Preempted);
+        self.moved = self.sources.is_some();
+        if self.moved && count(&self.answered) >= self.prompt.limits.max_tokens {
+            self.finish(FinishReason::Length, count(&self.answered), out);
+        } else if self.losses.len() >= LOSSES_MAX || self.is_on_behalf() {
+            self.fail(refusal, out);
+        } else {
+            self.refusal = Some(refusal);
+            self.cause = self.cause.or(self.moved.then_some(cause));
+        }
+        (!self.over).then_some(Attempt { flight: None, ..attempt })
+    }
+
+    fn set_back(&mut self, cause: Cause, refusal: Refusal, now: Time, out: &mut Vec<Out>) {
+        let Some(attempt) = self.close(cause, refusal, out) else { return };
+        let node = attempt.placed.plan.prefill.node;
+        let left_out = if cause == Cause::Failed { &mut self.failed } else { &mut self.tried };
+        left_out.push(node);
+        self.go_on(now, out);
+    }
+
+    /// The engine ended the answer for want of room: in its pool for now, or in its context.
+    fn preempted(&mut self, now: Time, out: &mut Vec<Out>) {
+        let busy = Refusal::Busy { retry_after: Span::secs(1) };
+        let Some(Attempt { mut placed, resumed, .. }) = self.close(Cause::Preempted, busy, out)
+        else {
+            return;
+        };
+        let node = placed.plan.prefill.node;
+        if resumed == count(&self.answered) {
+            self.tried.push(node);
+        } else if self.state_of(&placed) == Some(MemberState::Draining) {
+            // The router leaves that node out, but it finishes what no other can.
+            let mut prompt = self.continued();
+            placed.plan.sources.clear();
+            let placed = self.place(&mut prompt, &[], now).unwrap_or(placed);
+            return self.open(prompt, placed, now, out);
+        }
+        self.go_on(now, out);
+    }
+
+    fn refused(&mut self, refusal: Refusal, now: Time, out: &mut Vec<Out>) {
+        let started = self.sources.is_some();
+        let cause = match refusal {
+            Refusal::Gone => Cause::Gone,
+            Refusal::Failed(_) => Cause::Failed,
+            Refusal::Crashed(_) => {
+                self.crashes = (self.crashes + 1).min(ALONE_AFTER);
+                self.context.crashes.note(&self.prompt, 0, self.crashes, now, REMEMBERED);
+                Cause::Crashed
+            }
+            Refusal::Banned { retry_after } => {
+                self.context.crashes.note(&self.prompt, 0, ALONE_AFTER + 1, now, retry_after);
+                return self.fail(refusal, out);
+            }
+            // A new request tries one other place, so that an overload does not multiply.
+            Refusal::Busy { .. } if started || !self.bounced => Cause::Busy,
+            Refusal::TooLong { .. } if started => {
+                return self.finish(FinishReason::ContextFull, count(&self.answered), out);
+            }
+            _ => return self.fail(refusal, out),
+        };
+        self.set_back(cause, refusal, now, out);
+    }
+
+    fn item(&mut self, item: StreamItem, now: Time, out: &mut Vec<Out>) {
+        let Some(attempt) = &mut self.attempt else { return };
+        (attempt.silent, attempt.retry) = (0, false);
+        let mut pass = |item| out.push(Out::Answer(ServeAnswer::Item(item)));
+        match item {
+            StreamItem::Started(started) => {
+                let Some(flight) = attempt.flight.take() else { return };
+                flight.started(now);
+                match self.cause.take() {
+                    Some(cause) => {
+                        let outcome = attempt.placed.outcome.clone();
+                        pass(StreamItem::Resumed(Box::new(Resumed { cause, started, outcome })));
+                    }
+                    None => {
+                        self.sources = Some(started.prompt);
+                        pass(StreamItem::Started(started));
+                    }
+                }
+            }
+            StreamItem::Logprobs(logprobs) => attempt.logprobs = Some(logprobs),
+            StreamItem::Tokens(tokens) => {
+                attempt.logprobs.take().map(StreamItem::Logprobs).into_iter().for_each(&mut pass);
+                self.answered.extend(&tokens);
+                pass(StreamItem::Tokens(tokens));
+                (self.looks, self.bounced) = (0, false);
+                self.busy.clear();
+                self.tried.clear();
+            }
+            StreamItem::Finished(Finish { reason: FinishReason::ContextFull, .. })
+                if self.sources.is_some() =>
+            {
+                self.preempted(now, out);
+            }
+            StreamItem::Finished(Finish { reason, prompt, output_tokens }) => {
+                let output_tokens = output_tokens.saturating_add(attempt.resumed);
+                if !self.moved {
+                    self.sources = Some(prompt);
+                }
+                if self.crashes > 0 {
+                    self.context.crashes.clear(&self.prompt, 0);
+                }
+                self.finish(reason, output_tokens, out);
+            }
+            StreamItem::Failed(refusal) => self.refused(refusal, now, out),
+            StreamItem::Resumed(_) => {}
+        }
+    }
+
+    fn bounce(&mut self, answer: ServeAnswer, now: Time, out: &mut Vec<Out>) {
+        if self.is_on_behalf() {
+            self.end(out);
+            return out.push(Out::Answer(answer));
+        }
+        if self.bounced {
+            return self.refused(Refusal::Gone, now, out);
+        }
+        let busy = Refusal::Busy { retry_after: Span::secs(1) };
+        let Some(attempt) = self.close(Cause::Busy, busy, out) else { return };
+        self.busy.push(attempt.placed.plan.prefill.node);
+        self.go_on(now, out);
+    }
+
+    /// The state of the node of a placement; `None` if it has restarted or is forgotten.
+    fn state_of(&self, placed: &Placed) -> Option<MemberState> {
+        let target = placed.plan.prefill;
+        let node = self.context.loads.node(&target.node)?;
+        (node.view.incarnation == target.incarnation).then_some(node.view.state)
+    }
+
+    /// Leaves a node that drains or seems gone, if there is a better place. Its stream would take
+    /// seconds to time out.
+    fn look_at_node(&mut self, now: Time, out: &mut Vec<Out>) {
+        let Some(attempt) = &self.attempt else { return };
+        let node = attempt.placed.plan.prefill.node;
+        let mut avoid = self.context.loads.doubted(now);
+        let state = self.state_of(&attempt.placed);
+        let lives = matches!(state, Some(MemberState::Alive | MemberState::Draining));
+        let seems_gone = node != self.context.me && (!lives || avoid.contains(&node));
+        let silent = if seems_gone { attempt.silent.saturating_add(1) } else { 0 };
+        let harmless = attempt.retry || self.losses.len() + 1 < LOSSES_MAX;
+        self.looks += u32::from(attempt.retry);
+        self.attempt.iter_mut().for_each(|attempt| attempt.silent = silent);
+        let cause = match state {
+            _ if self.is_on_behalf() => return,
+            Some(MemberState::Draining) => Cause::Drained,
+            // A mere suspicion does not end a request.
+            _ if silent >= 2 && harmless => Cause::Lost,
+            _ => return,
+        };
+        avoid.push(node);
+        let mut prompt = self.continued();
+        if let Ok(placed) = self.place(&mut prompt, &avoid, now)
+            && self.close(cause, Refusal::Gone, out).is_some()
+        {
+            self.open(prompt, placed, now, out);
+        }
+    }
+
+    /// Whether a client that has taken nothing for so long is given up.
+    fn is_stuck(&self, waited: Span) -> bool {
+        let node = self.attempt.as_ref().map(|attempt| attempt.placed.plan.prefill.node);
+        let node = node.and_then(|node| self.context.loads.node(&node));
+        let wanted = node.is_some_and(|n| n.view.engines.iter().any(|e| e.load.waiting > 0));
+        waited >= if wanted { TAKEN_WITHIN_WHILE_WANTED } else { TAKEN_WITHIN }
+    }
+
+    fn finish(&mut self, reason: FinishReason, output_tokens: u32, out: &mut Vec<Out>) {
+        self.end(out);
+        let finish = Finish { reason, prompt: self.sources.unwrap_or_default(), output_tokens };
+        out.push(Out::Answer(ServeAnswer::Item(StreamItem::Finished(finish))));
+    }
+
+    fn fail(&mut self, refusal: Refusal, out: &mut Vec<Out>) {
+        self.end(out);
+        out.push(Out::Answer(match self.sources {
+            Some(_) => ServeAnswer::Item(StreamItem::Failed(refusal)),
+            None => ServeAnswer::Refused(refusal),
+        }));
+    }
+
+    fn end(&mut self, out: &mut Vec<Out>) {
+        self.over = true;
+        out.extend(self.attempt.take().map(|_| Out::Close));
+    }
+}
+
+impl Machine for Ask {
+    type In = In;
+    type Out = Out;
+
+    fn handle(&mut self, now: Time, input: In, out: &mut Vec<Out>) {
+        match input {
+            In::Blocked(blocked) => self.blocked_since = blocked.then_some(now),
+            _ if self.over => {}
+            In::Cancel => self.end(out),
+            In::Stop => self.fail(Refusal::Gone, out),
+            In::Answer(ServeAnswer::Item(item)) => self.item(item, now, out),
+            In::Answer(ServeAnswer::Refused(refusal)) => self.refused(refusal, now, out),
+            In::Answer(answer @ ServeAnswer::Bounced(_)) => self.bounce(answer, now, out),
+            // The transport answers `Unknown` by itself.
+            In::Lost | In::Answer(ServeAnswer::Unknown) => {
+                let Some(target) = self.attempt.as_ref().map(|a| a.placed.plan.prefill) else {
+                    return;
+                };
+                self.context.loads.doubt(target.node, target.incarnation, now);
+                self.set_back(Cause::Lost, Refusal::Gone, now, out);
+            }
+        }
+    }
+
+    fn tick(&mut self, now: Time, out: &mut Vec<Out>) {
+        self.look_at = now + LOOK_EVERY;
+        match self.blocked_since {
+            Some(since) if self.is_stuck(now.since(since)) => {
+                self.blocked_since = None;
+                self.end(out);
+                out.push(Out::Stuck);
+            }
+            Some(_) => {}
+            None if self.over => {}
+            None if self.attempt.is_some() => self.look_at_node(now, out),
+            None => {
+                self.looks += 1;
+                self.tried.clear();
+                self.go_on(now, out);
+            }
+        }
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        (!self.over || self.blocked_since.is_some()).then_some(self.look_at)
+    }
+}

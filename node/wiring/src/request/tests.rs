@@ -1,0 +1,379 @@
+//! What the simulator cannot aim at: the exact edges of the rules.
+
+use super::ask::{self, Route};
+use super::{Ask, Context, Run, run};
+use protocol::block::StorageId;
+use protocol::card::BlobDigest;
+use protocol::constraint::{Constraint, Form, Lead, TextForm};
+use protocol::controls::{Controls, Logprobs};
+use protocol::event::{Contact, EngineLoad, EngineReport, MemberState, MemberView};
+use protocol::hash::{HASH_VERSION, RoutingKey, RoutingNamespace, Token};
+use protocol::id::{EngineId, Incarnation, NodeId, RequestId, TenantId};
+use protocol::machine::Machine;
+use protocol::op::Kv;
+use protocol::prompt::*;
+use protocol::time::{Span, Time};
+use protocol::wire::handshake::VERSION;
+use protocol::wire::serve::{ServeAnswer, ServeRequest};
+use router::{Policy, Router};
+use std::sync::Arc;
+
+const FIRST: Incarnation = Incarnation { counter: 1, nonce: 1 };
+const PROMPT_TOKENS: u32 = 40;
+
+fn node(n: u8) -> NodeId {
+    NodeId([n; 32])
+}
+
+fn key() -> RoutingKey {
+    let (weights, tokenizer) = ([1; 32], [2; 32]);
+    let namespace = RoutingNamespace { weights, tokenizer, lora: None, hash_version: HASH_VERSION };
+    RoutingKey::derive(&namespace, &[3; 32])
+}
+
+fn prompt(family: u32) -> Prompt {
+    let tokens: Vec<Token> = (0..PROMPT_TOKENS).map(|n| Token(family * 1000 + n)).collect();
+    Prompt {
+        id: RequestId(1),
+        model: "m".into(),
+        tenant: TenantId::local(),
+        session: None,
+        prefix: Arc::new(key().chain(&[], &tokens)),
+        tokens: Arc::new(tokens),
+        salt: None,
+        sampling: Sampling::GREEDY,
+        controls: Controls::default(),
+        limits: Limits { max_tokens: 100, stop_tokens: Vec::new() },
+        constraint: None,
+        hints: Hints::default(),
+    }
+}
+
+fn started(computed: u32) -> StreamItem {
+    let prompt = PromptSources { computed, ..PromptSources::default() };
+    StreamItem::Started(Started { serving_node: node(1), prompt, queued: Span::ZERO })
+}
+
+/// Node 0 of a cluster, with one request that entered there.
+struct Entry {
+    router: Router,
+    context: Arc<Context>,
+    now: Time,
+    ask: Option<Ask>,
+    open: Option<ServeRequest>,
+    answers: Vec<ServeAnswer>,
+    stuck: bool,
+}
+
+impl Entry {
+    /// With the serving nodes `1..=nodes`.
+    fn new(nodes: u8) -> Self {
+        let (router, index, loads) = Router::new(router::Config::new(node(0), FIRST));
+        let context = Arc::new(Context::new((node(0), FIRST), (index, loads), Policy::Kv, 1));
+        let (now, answers) = (Time(1), Vec::new());
+        let mut entry = Self { router, context, now, ask: None, open: None, answers, stuck: false };
+        (1..=nodes).for_each(|n| entry.member(node(n), |_| {}));
+        entry
+    }
+
+    fn member(&mut self, node: NodeId, change: impl FnOnce(&mut MemberView)) {
+        let engine = EngineReport {
+            engine: EngineId(0),
+            kind: "mock".into(),
+            model: "m".into(),
+            routing: [1; 32],
+            card: BlobDigest([0; 32]),
+            storage: StorageId(1),
+            block_bytes: 1000,
+            block_tokens: 16,
+            context: 4096,
+            load: EngineLoad { total_blocks: 1000, ..EngineLoad::default() },
+        };
+        let mut view = MemberView {
+            node,
+            incarnation: FIRST,
+            state: MemberState::Alive,
+            version: Some(VERSION),
+            contact: Contact::default(),
+            engines: vec![engine],
+            owed_bytes: 0,
+            blocks: [0; 3],
+        };
+        change(&mut view);
+        self.router.handle(self.now, router::In::Member(Box::new(view)), &mut Vec::new());
+    }
+
+    fn start(&mut self, prompt: Prompt) {
+        let (route, mut out) = (Route { routing: [1; 32], key: key(), only: None }, Vec::new());
+        self.answers.clear();
+        self.ask = Some(Ask::start(self.context.clone(), prompt, route, self.now, &mut out));
+        self.take(out);
+    }
+
+    /// With a request that has answered three tokens.
+    fn streaming(nodes: u8) -> Self {
+        let mut entry = Self::new(nodes);
+        entry.start(prompt(1));
+        entry.item(started(PROMPT_TOKENS));
+        entry.item(StreamItem::Tokens(vec![Token(7), Token(8), Token(9)]));
+        entry
+    }
+
+    fn take(&mut self, out: Vec<ask::Out>) {
+        for effect in out {
+            match effect {
+                ask::Out::Open(request) => assert!(self.open.replace(*request).is_none()),
+                ask::Out::Close => assert!(self.open.take().is_some()),
+                ask::Out::Answer(answer) => self.answers.push(answer),
+                ask::Out::Setback(..) => {}
+                ask::Out::Stuck => self.stuck = true,
+            }
+        }
+    }
+
+    fn give(&mut self, input: ask::In) {
+        let mut out = Vec::new();
+        self.ask.as_mut().unwrap().handle(self.now, input, &mut out);
+        self.take(out);
+    }
+
+    fn item(&mut self, item: StreamItem) {
+        self.give(ask::In::Answer(ServeAnswer::Item(item)));
+    }
+
+    fn wait(&mut self, span: Span) {
+        let until = self.now + span;
+        while let Some(at) = self.ask.as_ref().unwrap().deadline().filter(|at| *at <= until) {
+            let mut out = Vec::new();
+            self.now = self.now.max(at);
+            self.ask.as_mut().unwrap().tick(self.now, &mut out);
+            self.take(out);
+        }
+        self.now = until;
+    }
+
+    fn target(&self) -> Option<NodeId> {
+        self.open.as_ref().map(|request| request.placed.plan.prefill.node)
+    }
+
+    /// The last answer of a request that is over and holds nothing.
+    fn end(&self) -> &ServeAnswer {
+        assert!(self.ask.as_ref().unwrap().is_over() && self.open.is_none());
+        assert_eq!(self.answers.iter().filter(|answer| answer.is_last()).count(), 1);
+        self.answers.last().unwrap()
+    }
+}
+
+fn finished(reason: FinishReason, computed: u32, output_tokens: u32) -> StreamItem {
+    let prompt = PromptSources { computed, ..PromptSources::default() };
+    StreamItem::Finished(Finish { reason, prompt, output_tokens })
+}
+
+#[test]
+fn a_lost_stream_goes_on_elsewhere_and_counts_as_one() {
+    let mut entry = Entry::streaming(2);
+    let first = entry.target();
+    let logprobs = Logprobs { chosen: -1.0, top: Vec::new() };
+    entry.item(StreamItem::Logprobs(vec![logprobs]));
+    entry.give(ask::In::Lost);
+    let next = entry.open.clone().unwrap();
+    assert_ne!(entry.target(), first);
+    assert_eq!((next.resumed, next.prompt.limits.max_tokens), (3, 97));
+    assert!(next.prompt.tokens.ends_with(&[Token(1039), Token(7), Token(8), Token(9)]));
+    assert_eq!(*next.prompt.prefix, key().chain(&[], &next.prompt.tokens));
+    entry.item(started(PROMPT_TOKENS + 3));
+    entry.item(StreamItem::Tokens(vec![Token(10)]));
+    entry.item(finished(FinishReason::Stop(Token(0)), PROMPT_TOKENS + 3, 2));
+    let whole = finished(FinishReason::Stop(Token(0)), PROMPT_TOKENS, 5);
+    assert_eq!(entry.end(), &ServeAnswer::Item(whole));
+    // The logprobs whose token never came are not passed on.
+    let [_, _, ServeAnswer::Item(StreamItem::Resumed(resumed)), _, _] = &entry.answers[..] else {
+        panic!("{:?}", entry.answers)
+    };
+    assert_eq!(resumed.cause, Cause::Lost);
+}
+
+#[test]
+fn the_third_loss_ends_a_request_and_drains_are_no_losses() {
+    let mut entry = Entry::streaming(9);
+    for _ in 0..4 {
+        let before = entry.target().unwrap();
+        entry.member(before, |view| view.state = MemberState::Draining);
+        entry.wait(Span::millis(100));
+        assert!(entry.target().is_some_and(|target| target != before));
+    }
+    (0..2).for_each(|_| entry.give(ask::In::Lost));
+    assert!(entry.open.is_some());
+    entry.give(ask::In::Lost);
+    assert_eq!(entry.end(), &ServeAnswer::Item(StreamItem::Failed(Refusal::Gone)));
+}
+
+#[test]
+fn a_dead_node_that_is_tried_again_is_one_loss() {
+    for replaced in [true, false] {
+        let mut entry = Entry::streaming(1);
+        for _ in 0..if replaced { 5 } else { 110 } {
+            entry.give(ask::In::Lost);
+            entry.wait(Span::millis(100));
+        }
+        if replaced {
+            entry.member(node(2), |_| {});
+            entry.wait(Span::millis(200));
+            assert_eq!(entry.target(), Some(node(2)));
+        } else {
+            assert_eq!(entry.end(), &ServeAnswer::Item(StreamItem::Failed(Refusal::Gone)));
+        }
+    }
+}
+
+#[test]
+fn a_stream_stays_on_a_draining_node_that_has_no_successor() {
+    let mut entry = Entry::streaming(1);
+    entry.member(node(1), |view| view.state = MemberState::Draining);
+    entry.wait(Span::secs(30));
+    assert_eq!(entry.open.as_ref().map(|request| request.resumed), Some(0));
+}
+
+#[test]
+fn without_a_place_a_stream_waits_ten_seconds_for_one() {
+    for comes_back in [true, false] {
+        let mut entry = Entry::streaming(1);
+        entry.member(node(1), |view| view.state = MemberState::Dead);
+        entry.give(ask::In::Lost);
+        entry.wait(Span::secs(9));
+        assert!(entry.open.is_none() && entry.answers.len() == 2);
+        if comes_back {
+            entry.member(node(1), |view| view.incarnation.counter = 2);
+        }
+        entry.wait(Span::secs(2));
+        match comes_back {
+            true => assert_eq!(entry.target(), Some(node(1))),
+            false => assert_eq!(entry.end(), &ServeAnswer::Item(StreamItem::Failed(Refusal::Gone))),
+        }
+    }
+}
+
+#[test]
+fn a_new_request_waits_briefly_for_a_place_and_tries_one_more_if_that_is_busy() {
+    let mut entry = Entry::new(0);
+    entry.start(prompt(1));
+    entry.wait(Span::secs(1));
+    assert!(matches!(entry.end(), ServeAnswer::Refused(Refusal::NoTarget { .. })));
+    let busy = ServeAnswer::Refused(Refusal::Busy { retry_after: Span::secs(3) });
+    for (nodes, tries) in [(1, 1), (5, 2)] {
+        let mut entry = Entry::new(0);
+        entry.start(prompt(1));
+        (1..=nodes).for_each(|n| entry.member(node(n), |_| {}));
+        entry.wait(Span::millis(100));
+        for _ in 0..tries {
+            assert!(entry.open.is_some());
+            entry.give(ask::In::Answer(busy.clone()));
+        }
+        assert_eq!(entry.end(), &busy);
+    }
+}
+
+#[test]
+fn a_closed_connection_moves_a_stream_only_if_it_is_silent_too() {
+    let mut entry = Entry::streaming(2);
+    let first = entry.target().unwrap();
+    entry.router.handle(entry.now, router::In::Link(first, false), &mut Vec::new());
+    for _ in 0..5 {
+        entry.wait(Span::millis(100));
+        entry.item(StreamItem::Tokens(vec![Token(1)]));
+    }
+    assert_eq!(entry.target(), Some(first));
+    entry.wait(Span::millis(200));
+    assert!(entry.target().is_some_and(|target| target != first));
+}
+
+#[test]
+fn a_context_that_only_the_lost_node_held_ends_with_its_length() {
+    let mut entry = Entry::streaming(1);
+    entry.member(node(2), |view| view.engines[0].context = PROMPT_TOKENS + 2);
+    entry.give(ask::In::Lost);
+    let end = finished(FinishReason::ContextFull, PROMPT_TOKENS, 3);
+    assert_eq!(entry.end(), &ServeAnswer::Item(end));
+}
+
+#[test]
+fn a_constrained_answer_never_goes_on_on_an_older_node() {
+    for constrained in [false, true] {
+        let mut entry = Entry::new(1);
+        let form = Form::Text(TextForm::JsonObject);
+        let constraint = constrained.then_some(Constraint { lead: Lead::None, form });
+        entry.start(Prompt { constraint, ..prompt(1) });
+        entry.item(started(PROMPT_TOKENS));
+        entry.item(StreamItem::Tokens(vec![Token(7)]));
+        entry.member(node(1), |view| view.state = MemberState::Dead);
+        entry.member(node(2), |view| view.version = Some(VERSION - 1));
+        entry.give(ask::In::Lost);
+        assert_eq!(entry.target(), (!constrained).then_some(node(2)));
+    }
+}
+
+#[test]
+fn a_client_that_does_not_read_is_given_up_after_a_minute() {
+    let mut entry = Entry::streaming(1);
+    entry.give(ask::In::Blocked(true));
+    entry.wait(Span::secs(59));
+    assert!(!entry.stuck);
+    entry.wait(Span::secs(2));
+    assert!(entry.stuck && entry.open.is_none());
+}
+
+#[test]
+fn a_jump_of_the_clock_costs_a_waiting_request_one_look() {
+    let mut entry = Entry::streaming(1);
+    entry.member(node(1), |view| view.state = MemberState::Dead);
+    entry.give(ask::In::Lost);
+    entry.now += Span::secs(3600);
+    entry.wait(Span::secs(1));
+    entry.member(node(2), |_| {});
+    entry.wait(Span::millis(100));
+    assert_eq!(entry.target(), Some(node(2)));
+}
+
+/// Runs the open attempt on an engine of node 0 that owns its KV cache, and lets that die. Returns
+/// whether the attempt ran alone.
+fn crash(entry: &mut Entry) -> bool {
+    let engine =
+        run::Engine { context: 4096, owns_kv: true, load: None, draining: false, key: key() };
+    let (request, now, mut out) = (entry.open.clone().unwrap(), entry.now, Vec::new());
+    let mut run = Run::start(entry.context.clone(), request, engine, now, &mut out).unwrap();
+    run.handle(now, run::In::Admitted(Ok(())), &mut out);
+    run.handle(now, run::In::EngineDied("boom".into()), &mut out);
+    use run::Out::{Abort, Answer, Enqueue, Submit};
+    let [Enqueue(arrival), Submit(Kv::Own { .. }), Abort, Answer(answer)] = &out[..] else {
+        panic!("{out:?}")
+    };
+    entry.give(ask::In::Answer(answer.clone()));
+    entry.wait(Span::millis(100));
+    arrival.alone
+}
+
+#[test]
+fn a_prompt_runs_alone_after_two_crashes_and_is_refused_for_ten_minutes_after_the_third() {
+    let mut entry = Entry::new(0);
+    entry.member(node(0), |_| {});
+    entry.start(prompt(1));
+    assert_eq!([(); 3].map(|()| crash(&mut entry)), [false, false, true]);
+    assert!(matches!(entry.end(), ServeAnswer::Refused(Refusal::Banned { .. })));
+    entry.wait(Span::secs(599));
+    entry.start(prompt(1));
+    assert!(matches!(entry.end(), ServeAnswer::Refused(Refusal::Banned { .. })));
+    entry.start(prompt(2));
+    assert_eq!(entry.open.take().unwrap().crashes, 0);
+    entry.now += Span::secs(2);
+    entry.start(prompt(1));
+    assert_eq!(entry.open.take().unwrap().crashes, 0);
+}
+
+#[test]
+fn deaths_of_nodes_do_not_count_against_a_prompt() {
+    let mut entry = Entry::streaming(4);
+    (0..3).for_each(|_| entry.give(ask::In::Lost));
+    entry.end();
+    entry.start(prompt(1));
+    assert_eq!(entry.open.unwrap().crashes, 0);
+}
