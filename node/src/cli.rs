@@ -158,6 +158,10 @@ pub(crate) struct NodeArgs {
     /// folder to another machine or to join another cluster.
     #[arg(long)]
     pub(crate) new_identity: bool,
+    /// Go on as the node of this data folder although the machine has changed (new system, new board,
+    /// disk in another server). Use it once, when the original is gone.
+    #[arg(long, conflicts_with = "new_identity")]
+    pub(crate) moved: bool,
 }
 
 /// Options of `join`.

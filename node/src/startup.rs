@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use tiers::{Identity, Records};
+use tiers::{Identity, IdentityError, Opening, Records};
 
 mod compose;
 pub(crate) mod duplicate;
@@ -28,6 +28,9 @@ mod reconnect;
 /// How long the first token of a cluster is valid, and how many nodes it admits per member.
 const FIRST_TOKEN_SECONDS: u64 = 30 * 24 * 3600;
 const FIRST_TOKEN_USES: u32 = 256;
+/// A node that has just moved counts as started so much later. Of two processes with one identity the
+/// earlier wins, and that must be the original even if it is rebooting or its clock is ahead.
+const MOVED_YIELDS_MS: u64 = 10 * 60 * 1000;
 
 /// Random bytes from the system.
 pub(crate) fn entropy<const N: usize>() -> Result<[u8; N], Fault> {
@@ -64,6 +67,26 @@ fn record_fault(error: impl std::fmt::Display) -> Fault {
     Fault::new(format!("cannot use the records in the data folder: {error}"), help)
 }
 
+fn identity(dir: &Path, args: &NodeArgs) -> Result<Identity, Fault> {
+    let opening = match (args.new_identity, args.moved) {
+        (true, _) => Opening::New,
+        (_, true) => Opening::Moved,
+        _ => Opening::Same,
+    };
+    let seed = entropy()?;
+    Identity::load_or_create(dir, opening, move || seed).map_err(|error| {
+        let help = match error {
+            IdentityError::OtherMachine => {
+                "if the original node is gone, start once with --moved to go on as that node; if \
+                 this is a copy, join with --new-identity"
+            }
+            IdentityError::Absent(_) => "give --data-dir the folder that was moved",
+            _ => "restore node.key and its permissions, or give the folder a new identity with --new-identity",
+        };
+        Fault::new(error, help)
+    })
+}
+
 /// What a data folder holds, opened by this process alone.
 pub(crate) struct Home {
     config: Config,
@@ -86,7 +109,6 @@ impl Home {
         std::fs::create_dir_all(dir).map_err(|error| {
             Fault::new(format!("cannot create {}: {error}", dir.display()), help)
         })?;
-        let seed = entropy::<32>()?;
         let full = "the disk is full: free some space and start again; nothing is lost";
         let records = Records::open(dir).map_err(|error| {
             let is_full = error.to_string().contains("No space left");
@@ -102,10 +124,7 @@ impl Home {
                 "install the newer release again; going back works only until the level has risen",
             ));
         }
-        let identity =
-            Identity::load_or_create(dir, args.new_identity, move || seed).map_err(|error| {
-                Fault::new(error, "restore node.key and its permissions, or give the folder a new identity with --new-identity")
-            })?;
+        let identity = identity(dir, args)?;
         if args.new_identity {
             records.delete("cluster", b"self").map_err(record_fault)?;
             for member in records.keys("member").map_err(record_fault)? {
@@ -117,8 +136,9 @@ impl Home {
         if started.is_some() {
             records.delete("boot", b"started").map_err(record_fault)?;
         }
+        let yields = if identity.has_moved() { MOVED_YIELDS_MS } else { 0 };
         let nonce = Incarnation::nonce_at(
-            started.unwrap_or_else(Clock::unix_ms),
+            started.unwrap_or_else(|| Clock::unix_ms() + yields),
             u64::from_le_bytes(entropy()?),
         );
         let incarnation = records.next_incarnation(nonce).map_err(record_fault)?;

@@ -1,7 +1,8 @@
 //! The node's secret key in `DIR/node.key` (mode 0600), bound to the machine it was made on.
 //!
 //! A data folder that was copied to another machine would make two nodes with one identity; so the
-//! folder remembers a digest of the machine's id and refuses another machine.
+//! folder remembers a digest of the machine's id and refuses another machine, unless the
+//! operator says that it has moved.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -39,15 +40,28 @@ pub enum IdentityError {
         mode: u32,
     },
     /// The folder was made on another machine.
-    #[error(
-        "this data folder was made on another machine: start it with --new-identity, or move the original back"
-    )]
+    #[error("this data folder was made on another machine, or this machine's id has changed")]
     OtherMachine,
+    /// A folder without a key cannot have moved.
+    #[error("there is no {}, so no node has moved here", .0.display())]
+    Absent(PathBuf),
+}
+
+/// Which identity a data folder is opened with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Opening {
+    /// Its own, which must be of this machine; a new one if it has none.
+    Same,
+    /// Its own, which belongs to this machine from now on.
+    Moved,
+    /// A new one. The old key is kept as `node.key.old`.
+    New,
 }
 
 /// A node's secret key seed.
 pub struct Identity {
     seed: Zeroizing<[u8; 32]>,
+    moved: bool,
 }
 
 impl std::fmt::Debug for Identity {
@@ -78,42 +92,60 @@ fn machine() -> [u8; 32] {
 }
 
 impl Identity {
-    /// Reads `dir/node.key`, or makes it from `seed` when it is absent or `renew` is set (the old
-    /// key is kept as `node.key.old`).
+    /// Reads `dir/node.key`, or makes it from `seed`.
     ///
     /// # Errors
     /// See [`IdentityError`].
     pub fn load_or_create(
         dir: &Path,
-        renew: bool,
+        opening: Opening,
         seed: impl FnOnce() -> [u8; 32],
     ) -> Result<Self, IdentityError> {
-        Self::on_machine(dir, renew, seed, machine())
+        Self::on_machine(dir, opening, seed, machine())
     }
 
     fn on_machine(
         dir: &Path,
-        renew: bool,
+        opening: Opening,
         seed: impl FnOnce() -> [u8; 32],
         machine: [u8; 32],
     ) -> Result<Self, IdentityError> {
         let path = dir.join(FILE);
         let io = |source| IdentityError::Io { path: path.clone(), source };
-        if renew && path.exists() {
+        if opening == Opening::New && path.exists() {
             std::fs::rename(&path, dir.join(format!("{FILE}.old"))).map_err(io)?;
         }
         match std::fs::read_to_string(&path) {
-            Ok(text) => Self::parse(&path, &Zeroizing::new(text), machine),
+            Ok(text) => {
+                let (seed, made_on) = Self::parse(&path, &Zeroizing::new(text))?;
+                let moved = made_on != machine && made_on != [0; 32];
+                if moved && opening != Opening::Moved {
+                    return Err(IdentityError::OtherMachine);
+                }
+                if moved {
+                    write(dir, &seed, machine, |draft| std::fs::rename(draft, &path))
+                        .map_err(io)?;
+                }
+                Ok(Self { seed, moved })
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound && opening == Opening::Moved => {
+                Err(IdentityError::Absent(path))
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let seed = Zeroizing::new(seed());
-                write(dir, &path, &seed, machine).map_err(io)?;
-                Ok(Self { seed })
+                // A link fails where another process has made a key meanwhile; a rename would replace it.
+                let link = |draft: &Path| {
+                    std::fs::hard_link(draft, &path).and_then(|()| std::fs::remove_file(draft))
+                };
+                write(dir, &seed, machine, link).map_err(io)?;
+                Ok(Self { seed, moved: false })
             }
             Err(error) => Err(io(error)),
         }
     }
 
-    fn parse(path: &Path, text: &str, machine: [u8; 32]) -> Result<Self, IdentityError> {
+    /// The seed, and the machine that it belongs to.
+    fn parse(path: &Path, text: &str) -> Result<(Zeroizing<[u8; 32]>, [u8; 32]), IdentityError> {
         let malformed = || IdentityError::Malformed(path.to_owned());
         let metadata = std::fs::metadata(path)
             .map_err(|source| IdentityError::Io { path: path.to_owned(), source })?;
@@ -130,10 +162,12 @@ impl Identity {
         if lines.next() != Some(&check(&seed)) {
             return Err(malformed());
         }
-        if made_on != machine && made_on != [0; 32] {
-            return Err(IdentityError::OtherMachine);
-        }
-        Ok(Self { seed: Zeroizing::new(seed) })
+        Ok((Zeroizing::new(seed), made_on))
+    }
+
+    /// Whether it belonged to another machine until now.
+    pub fn has_moved(&self) -> bool {
+        self.moved
     }
 
     /// The secret seed. Never log it.
@@ -142,8 +176,13 @@ impl Identity {
     }
 }
 
-/// Writes the file whole or not at all: under another name, synced, then linked.
-fn write(dir: &Path, path: &Path, seed: &[u8; 32], machine: [u8; 32]) -> std::io::Result<()> {
+/// Writes the file whole or not at all: under another name, synced, then put in `place`.
+fn write(
+    dir: &Path,
+    seed: &[u8; 32],
+    machine: [u8; 32],
+    place: impl FnOnce(&Path) -> std::io::Result<()>,
+) -> std::io::Result<()> {
     let draft = dir.join(format!("{FILE}.new"));
     let _ = std::fs::remove_file(&draft);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
@@ -155,8 +194,6 @@ fn write(dir: &Path, path: &Path, seed: &[u8; 32], machine: [u8; 32]) -> std::io
     ));
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    // A link fails where another process has made a key meanwhile; a rename would replace it.
-    std::fs::hard_link(&draft, path)?;
-    std::fs::remove_file(&draft)?;
+    place(&draft)?;
     File::open(dir)?.sync_all()
 }

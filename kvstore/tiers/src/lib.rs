@@ -13,5 +13,5 @@ pub mod nvme;
 mod records;
 
 pub use dram::{DramError, dram_pool, dram_slots};
-pub use identity::{Identity, IdentityError};
+pub use identity::{Identity, IdentityError, Opening};
 pub use records::{Records, RecordsError};

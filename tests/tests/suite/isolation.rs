@@ -112,6 +112,64 @@ async fn a_copy_stays_out_however_often_it_is_restarted() {
     copy.meets(&original).await;
 }
 
+/// Makes a data folder one that another machine wrote.
+fn from_another_machine(folder: &std::path::Path) {
+    let key = std::fs::read_to_string(folder.join("node.key")).unwrap();
+    let other = "7".repeat(64);
+    let mut lines: Vec<&str> = key.lines().collect();
+    lines[2] = &other;
+    std::fs::write(folder.join("node.key"), lines.join("\n")).unwrap();
+}
+
+#[tokio::test]
+async fn a_moved_folder_goes_on_as_its_node_unless_the_original_lives() {
+    let bench = Bench::new();
+    let [first, original, early, moved] =
+        ["first", "original", "early", "moved"].map(|name| Machine::new(&bench, name));
+    bench.file("c.toml", "[nvme]\nmib = 64\n[placement]\nassume_prefill_tokens_s = 100.0\n");
+    let _first = first.run("start").await;
+    let mut running = original.run(&format!("{} --config c.toml", first.join())).await;
+    first.meets(&original).await;
+    let id = original.get("/admin/v1/status").await.unwrap()["self"].clone();
+    let ask = async |machine: &Machine<'_>| -> Value {
+        let nvext = serde_json::json!({"target": id, "extra_fields": ["route"]});
+        let body = serde_json::json!({"input": "word ".repeat(400), "nvext": nvext});
+        let response = http().post(machine.url() + "/v1/responses").json(&body).send().await;
+        response.unwrap().json().await.unwrap()
+    };
+    let stored = ask(&original).await;
+    http().post(original.url() + "/admin/v1/leave").send().await.unwrap();
+    assert_eq!(running.ended(PATIENCE).code, Some(0));
+    for name in ["early", "moved"] {
+        copy_folder(&bench.path("original"), &bench.path(name));
+        from_another_machine(&bench.path(name));
+    }
+    moved.spawn("start").ended(PATIENCE).refused_with(1, &["another machine"]);
+
+    // The original was only rebooting.
+    let mistaken = early.run("start --moved").await;
+    running = original.run("start").await;
+    let ended = mistaken.ended(PATIENCE);
+    assert!(ended.stderr.contains("has this node's identity"), "{ended:?}");
+    first.meets(&original).await;
+    assert!(!running.has_ended(), "{}", running.stderr());
+    drop(running);
+
+    let running = moved.run("start --moved --config c.toml").await;
+    first.meets(&moved).await;
+    let path = format!("/v1/responses/{}", stored["id"].as_str().unwrap());
+    assert_eq!(moved.get(&path).await.unwrap()["output"], stored["output"]);
+    let again = ask(&moved).await;
+    assert_eq!(again["nvext"]["route"]["serving_node"], id);
+    assert!(
+        again["usage"]["input_tokens_details"]["cached_tokens"].as_u64() > Some(1900),
+        "{again}"
+    );
+    drop(running);
+    let _running = moved.run("start").await;
+    first.meets(&moved).await;
+}
+
 /// Case O3.
 #[tokio::test]
 async fn nodes_that_all_moved_say_what_they_tried_until_one_is_told_a_new_address() {
