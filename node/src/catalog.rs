@@ -12,7 +12,7 @@ pub(crate) use learn::run;
 use bytes::Bytes;
 use forms::Forms;
 use frontend::{Format, ServedModel};
-use model::{Model, Processor};
+use model::{ModelText, Processor};
 use protocol::block::StorageId;
 use protocol::card::{BlobDigest, ModelCard};
 use protocol::event::{EngineReport, MemberState, MemberView};
@@ -88,7 +88,7 @@ pub(crate) struct Own {
 impl Own {
     /// `model`, served under `name` and `aliases` since `created` (Unix seconds).
     pub(crate) fn new(
-        model: &Model,
+        model: &ModelText,
         (name, aliases): (&str, &[String]),
         format: Format,
         context: u32,

@@ -1,13 +1,13 @@
 //! From what the user names to a model that is read.
 
-mod hub;
+mod environment;
 
 use crate::clock::Clock;
 use crate::config::{EngineConfig, LogConfig};
 use crate::fault::Fault;
 use crate::files::expand;
 use frontend::Format;
-use model::{Date, Model, OpenOptions, SplitName};
+use model::{Date, Model, ModelError, ModelText, OpenOptions, SplitName, hub};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,13 +42,15 @@ fn is_default(name: &str) -> bool {
 }
 
 /// The file or folder behind a name or path, downloaded if need be, and its name on the hub.
-fn locate(name: &str) -> Result<(PathBuf, Option<hub::Name>), Fault> {
+fn locate(name: &str, weights: bool) -> Result<(PathBuf, Option<hub::Name>), Fault> {
     let path = expand(Path::new(name));
     if path.exists() {
         return Ok((path, None));
     }
-    if let Some(name) = hub::Name::parse(name) {
-        return Ok((hub::get(&name)?, Some(name)));
+    let hub = environment::hub();
+    if let Some(mut name) = hub::Name::parse(name) {
+        name.weights = weights;
+        return Ok((hub.get(&name)?, Some(name)));
     }
     if name.contains('/') {
         return Err(unknown(format!("there is no model at {name}")));
@@ -57,8 +59,9 @@ fn locate(name: &str) -> Result<(PathBuf, Option<hub::Name>), Fault> {
         return Ok((path, None));
     }
     // Once it is cached, the default model needs no network and does not change unasked.
-    let name = hub::Name::main(DEFAULT_REPO);
-    let path = hub::cached(&name).map_or_else(|| hub::get(&name), Ok)?;
+    let mut name = hub::Name::main(DEFAULT_REPO);
+    name.weights = weights;
+    let path = hub.cached(&name).map_or_else(|| hub.get(&name), Ok)?;
     Ok((path, Some(name)))
 }
 
@@ -136,7 +139,7 @@ pub(crate) fn open(config: &EngineConfig) -> Result<Opened, Fault> {
     let (model, repo) = if wanted == Model::BUILTIN {
         (Model::builtin().map_err(|error| Fault::new(error, BUG))?, None)
     } else {
-        let (path, on_hub) = locate(wanted)?;
+        let (path, on_hub) = locate(wanted, true)?;
         (read(&path, on_hub.as_ref())?, on_hub.map(|name| name.repo))
     };
     let name = match config.served_name.as_str() {
@@ -151,19 +154,45 @@ pub(crate) fn open(config: &EngineConfig) -> Result<Opened, Fault> {
     Ok(Opened { model: Arc::new(model), name, aliases })
 }
 
+/// Reads the tokenizer and template of a model that a server runs. Slow, like [`open`].
+pub(crate) fn open_text(wanted: &str, served_name: &str) -> Result<ModelText, Fault> {
+    let (path, on_hub) = locate(wanted, false)?;
+    let text = ModelText::open(&path, served_name, &options());
+    let text = text.map_err(|error| unreadable(&path, on_hub.as_ref(), &error))?;
+    text.warnings().iter().for_each(|warning| tracing::warn!("{}: {warning}", path.display()));
+    Ok(text)
+}
+
+/// Whether [`open_text`] knows where to look for this.
+pub(crate) fn is_findable(name: &str) -> bool {
+    let path = Path::new(name);
+    path.is_absolute() && path.exists() || hub::Name::parse(name).is_some()
+}
+
 fn read(path: &Path, on_hub: Option<&hub::Name>) -> Result<Model, Fault> {
-    let today = Some(Date::of_unix(Clock::unix().0));
-    let model = Model::open_with(path, &OpenOptions { today }).map_err(|error| {
-        let help = on_hub.map_or("check --model".to_owned(), |name| {
-            let folder = hub::folder(name);
-            format!("delete {} to download it again, or choose another --model", folder.display())
-        });
-        Fault::new(format!("{}: {error}", path.display()), help)
-    })?;
-    for warning in model.warnings() {
-        tracing::warn!("{}: {warning}", path.display());
-    }
+    let model = Model::open_with(path, &options());
+    let model = model.map_err(|error| unreadable(path, on_hub, &error))?;
+    model.warnings().iter().for_each(|warning| tracing::warn!("{}: {warning}", path.display()));
     Ok(model)
+}
+
+fn options() -> OpenOptions {
+    OpenOptions { today: Some(Date::of_unix(Clock::unix().0)) }
+}
+
+fn unreadable(path: &Path, on_hub: Option<&hub::Name>, error: &ModelError) -> Fault {
+    let help = on_hub.map_or("check --model".to_owned(), |name| {
+        let folder = environment::hub().folder(name);
+        format!("delete {} to download it again, or choose another --model", folder.display())
+    });
+    Fault::new(format!("{}: {error}", path.display()), help)
+}
+
+impl From<hub::HubError> for Fault {
+    fn from(error: hub::HubError) -> Self {
+        let hub::HubError { message, help, usage } = error;
+        if usage { Self::usage(message, help) } else { Self::new(message, help) }
+    }
 }
 
 /// `dynamo-node pull`: downloads a model, checks it and prints its path.
@@ -171,9 +200,9 @@ pub(crate) async fn pull(name: Option<String>) -> Result<(), Fault> {
     crate::logging::start(&LogConfig::default())?;
     let pulled = tokio::task::spawn_blocking(move || {
         let name = name.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT);
-        let (mut path, on_hub) = locate(name)?;
+        let (mut path, on_hub) = locate(name, true)?;
         if let Some(name) = &on_hub {
-            path = hub::repair(name, path)?;
+            path = environment::hub().repair(name, path)?;
         }
         read(&path, on_hub.as_ref()).map(|_| crate::print::print(path.display()))
     });
@@ -181,7 +210,7 @@ pub(crate) async fn pull(name: Option<String>) -> Result<(), Fault> {
 }
 
 /// How it writes reasoning and calls: as configured (and checked), else as its files tell.
-pub(crate) fn format(config: &EngineConfig, model: &Model) -> Format {
+pub(crate) fn format(config: &EngineConfig, model: &ModelText) -> Format {
     config.format.parse().unwrap_or_else(|_| Format::of(model.processor()))
 }
 

@@ -5,7 +5,7 @@ mod json;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use gguf::{FromTensors, from_gguf};
+pub(crate) use gguf::{FromTensors, eos as gguf_eos, from_gguf};
 pub(crate) use json::from_json;
 
 use crate::ModelError;

@@ -18,7 +18,6 @@ const MAX_TOKENIZER: u64 = 1 << 30;
 pub(crate) struct Folder {
     pub(crate) config_path: PathBuf,
     pub(crate) config: Map<String, Value>,
-    pub(crate) weights: Vec<PathBuf>,
     pub(crate) tokenizer_path: PathBuf,
     pub(crate) tokenizer: Vec<u8>,
     pub(crate) templates: Sources,
@@ -32,7 +31,6 @@ impl Folder {
     pub(crate) fn read(folder: &Path) -> Result<Self, ModelError> {
         let config_path = folder.join("config.json");
         let config = object(&config_path)?.ok_or_else(|| not_a_model(folder, "config.json"))?;
-        let weights = weight_files(folder)?;
         let tokenizer_path = folder.join("tokenizer.json");
         let tokenizer = read(&tokenizer_path, MAX_TOKENIZER)?
             .ok_or_else(|| not_a_model(folder, "tokenizer.json"))?;
@@ -61,7 +59,6 @@ impl Folder {
         Ok(Self {
             config_path,
             config,
-            weights,
             tokenizer_path,
             tokenizer,
             templates,
@@ -124,7 +121,7 @@ fn object(path: &Path) -> Result<Option<Map<String, Value>>, ModelError> {
 }
 
 /// `model.safetensors`, or the files that the index names, or all safetensors files.
-fn weight_files(folder: &Path) -> Result<Vec<PathBuf>, ModelError> {
+pub(crate) fn weight_files(folder: &Path) -> Result<Vec<PathBuf>, ModelError> {
     let single = folder.join("model.safetensors");
     if single.is_file() {
         return Ok(vec![single]);

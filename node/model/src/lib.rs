@@ -5,8 +5,8 @@
 //! the same: Hugging Face tensor names, split-half rotary order, one [`ModelConfig`].
 //!
 //! Promised: what can be wrong with the files is found at open and said with a remedy; foreign
-//! bytes never make it panic or take memory out of proportion to the file. It knows no engine and
-//! no HTTP, and reads no clock: the date that templates may ask for is handed in.
+//! bytes never make it panic or take memory out of proportion to the file. It knows no engine,
+//! and the date that templates may ask for is handed in. Only [`hub`] uses the network.
 
 mod config;
 mod dtype;
@@ -15,9 +15,11 @@ mod fields;
 mod folder;
 mod gguf;
 mod grammar;
+pub mod hub;
 mod model;
 mod processor;
 mod template;
+mod text;
 mod tokenizer;
 mod weights;
 
@@ -32,7 +34,8 @@ pub use template::{
     AsMessage, ChatTemplate, Date, Message, RenderRequest, Shape, TOOL_CALL, TOOL_RESPONSE,
     TemplateError,
 };
-pub use tokenizer::{DecodeStream, Tokenizer};
+pub use text::ModelText;
+pub use tokenizer::{DecodeStream, Matcher, Tokenizer};
 pub use weights::Weights;
 
 /// A folder of other projects' files, which are kept beside the checkout.

@@ -5,6 +5,7 @@ mod bytes;
 mod ends;
 mod fewest;
 mod gguf;
+mod matcher;
 mod pieces;
 mod splitter;
 mod stream;
@@ -12,6 +13,7 @@ mod stream;
 mod tests;
 
 pub(crate) use gguf::{digest_gguf, from_gguf};
+pub use matcher::Matcher;
 pub use stream::DecodeStream;
 
 use crate::ModelError;
@@ -129,6 +131,22 @@ impl Tokenizer {
         let mut text: String = tokens.iter().filter_map(|token| stream.push(*token)).collect();
         text.push_str(&stream.finish());
         text
+    }
+
+    /// The text that `tokens` were encoded from, with its special tokens.
+    pub fn source(&self, tokens: &[Token]) -> String {
+        let Some(table) = self.table() else {
+            let tokens: Vec<u32> = tokens.iter().map(|token| token.0).collect();
+            return self.inner.upstream.decode(&tokens, false).unwrap_or_default();
+        };
+        let mut bytes = Vec::with_capacity(tokens.len() * 4);
+        for token in tokens {
+            match self.is_special(*token) {
+                true => bytes.extend(self.spelling(*token).unwrap_or_default().bytes()),
+                false => bytes.extend(table.get(token.0)),
+            }
+        }
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Decodes an answer token by token.

@@ -113,7 +113,7 @@ fn scaling(
     }
 }
 
-fn eos(fields: &Fields<'_>) -> Result<Vec<u32>, ModelError> {
+pub(crate) fn eos(fields: &Fields<'_>) -> Result<Vec<u32>, ModelError> {
     let names = ["eos_token_id", "eot_token_id", "eom_token_id"];
     let mut all = Vec::new();
     for name in names {

@@ -1,7 +1,8 @@
 //! The model without files.
 
-use super::{Model, OpenOptions, Parts};
+use super::{Model, OpenOptions};
 use crate::template::Sources;
+use crate::text::Parts;
 use crate::tokenizer::Tokenizer;
 use crate::weights::Weights;
 use crate::{Arch, ModelConfig, ModelError, RopeScaling};
@@ -55,16 +56,16 @@ impl Model {
             eos: tokenizer.token("<|im_end|>").map(|token| token.0).into_iter().collect(),
         };
         let parts = Parts {
-            config,
             tokenizer,
             tokenizer_file: None,
             tokenizer_digest: *digest.finalize().as_bytes(),
-            weights: Weights::none(),
             templates: Sources { default: Some(TEMPLATE.to_owned()), ..Sources::default() },
             warnings: Vec::new(),
             specials: Vec::new(),
-            extra_eos: Vec::new(),
+            eos: config.eos.clone(),
         };
-        parts.finish(path, NAME.to_owned(), &OpenOptions::default())
+        let mut model = Self::of(path, parts, config, Weights::none(), &OpenOptions::default())?;
+        NAME.clone_into(&mut model.text.name);
+        Ok(model)
     }
 }

@@ -1,9 +1,11 @@
 //! Models by their names on the Hugging Face hub, kept in the cache that its own tools use.
 //!
-//! Environment, as with these tools: `HF_HOME`, `HF_HUB_CACHE`, `HF_ENDPOINT`, `HF_TOKEN`,
-//! `HF_TOKEN_PATH`, `HF_HUB_OFFLINE`. Only files that a node reads are fetched, weights last, so
-//! that whoever finds the weights finds everything. A file is in its place when it is whole: its
-//! length is right and, where the hub tells it, its SHA-256.
+//! Only files that a node reads are fetched, weights last, so that whoever finds the weights finds
+//! everything. A file is in its place when it is whole: its length is right and, where the hub tells
+//! it, its SHA-256.
+
+// Does I/O and reads the clock.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)]
 
 mod cache;
 // The `hf-hub` crate (1.0) is not used: it adds 55 packages instead of 4, restarts interrupted
@@ -13,15 +15,17 @@ mod progress;
 #[cfg(test)]
 mod tests;
 
-use crate::fault::Fault;
+use crate::SplitName;
 use cache::Cache;
-use fetch::{Hub, Trouble};
-use model::SplitName;
+use fetch::{Client, Trouble};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use zeroize::Zeroizing;
+
+pub use fetch::tls;
 
 /// How a name is written, for messages.
-pub(super) const SYNTAX: &str = "org/name, org/name@revision or org/name:FILE.gguf";
+pub const SYNTAX: &str = "org/name, org/name@revision or org/name:FILE.gguf";
 /// Small files of a folder that are read when they are there.
 const SMALL: [&str; 8] = [
     "config.json",
@@ -38,26 +42,62 @@ const NEEDED: [&str; 2] = ["config.json", "tokenizer.json"];
 const SINGLE: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 
+/// Why the hub and its cache do not give a model.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}; {help}")]
+pub struct HubError {
+    /// The cause.
+    pub message: String,
+    /// The remedy.
+    pub help: String,
+    /// A setting is wrong, so trying again is of no use.
+    pub usage: bool,
+}
+
+impl HubError {
+    fn new(message: impl std::fmt::Display, help: impl Into<String>) -> Self {
+        Self { message: message.to_string(), help: help.into(), usage: false }
+    }
+
+    fn usage(message: impl std::fmt::Display, help: &str) -> Self {
+        Self { usage: true, ..Self::new(message, help) }
+    }
+}
+
+/// A hub and its cache. Messages name the settings by the variables of the hub's own tools.
+pub struct Hub {
+    /// The folder of all cached repositories (`HF_HUB_CACHE`).
+    pub cache: PathBuf,
+    /// Its address, unless it is the public one (`HF_ENDPOINT`).
+    pub endpoint: Option<String>,
+    /// `HF_TOKEN`.
+    pub token: Option<Zeroizing<String>>,
+    /// Use only the cache (`HF_HUB_OFFLINE`).
+    pub offline: bool,
+}
+
 /// A repository of the hub, at a revision, and perhaps one file of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Name {
+pub struct Name {
     /// `org/name`.
-    pub(crate) repo: String,
+    pub repo: String,
     /// Branch, tag or commit.
     revision: String,
     /// A GGUF file in it.
     file: Option<String>,
+    /// Whether safetensors files are wanted.
+    pub weights: bool,
 }
 
 impl Name {
     /// The main branch of a repository.
-    pub(crate) fn main(repo: &str) -> Self {
-        Self { repo: repo.to_owned(), revision: "main".to_owned(), file: None }
+    pub fn main(repo: &str) -> Self {
+        Self { repo: repo.to_owned(), revision: "main".to_owned(), file: None, weights: true }
     }
 
     /// Reads `org/name`, `org/name@revision`, `org/name:FILE.gguf` or both together; none for a
     /// text that cannot be a name of the hub.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let (rest, file) = match text.split_once(':') {
             Some((rest, file)) => (rest, Some(file)),
             None => (text, None),
@@ -76,7 +116,7 @@ impl Name {
             return None;
         }
         let (repo, revision) = (repo.to_owned(), revision.to_owned());
-        Some(Self { repo, revision, file: file.map(str::to_owned) })
+        Some(Self { repo, revision, file: file.map(str::to_owned), weights: true })
     }
 }
 
@@ -89,85 +129,92 @@ fn plain(path: &str) -> bool {
     path.len() <= 255 && path.split('/').all(good)
 }
 
-/// The folder or file of a model, fetched where it is not in the cache. Slow, and blocking.
-pub(crate) fn get(name: &Name) -> Result<PathBuf, Fault> {
-    let runtime = tokio::runtime::Handle::current();
-    let cache = Cache::of_environment(&name.repo);
-    if fetch::offline() {
-        return cached(name).ok_or_else(|| {
-            Fault::new(
-                format!(
-                    "HF_HUB_OFFLINE is set, and {} is missing or incomplete in {cache}",
-                    name.repo
-                ),
-                "start once without HF_HUB_OFFLINE, or give --model a folder or GGUF file",
-            )
-        });
-    }
-    let hub = Hub::of_environment(cached(name).is_some())?;
-    match runtime.block_on(fetched(&hub, &cache, name)) {
-        Ok(path) => Ok(path),
-        Err(Trouble::Final(fault)) => Err(fault),
-        Err(Trouble::Passing(why)) => in_its_place(cached(name), &why, || hub.unreachable(&why)),
-        Err(Trouble::Busy { why, help, .. }) => {
-            in_its_place(cached(name), &why, || Fault::new(&why, help))
+impl Hub {
+    /// The folder or file of a model, fetched where it is not in the cache. Slow: call it on a
+    /// blocking thread of a tokio runtime.
+    ///
+    /// # Errors
+    /// Neither the hub nor the cache has it.
+    pub fn get(&self, name: &Name) -> Result<PathBuf, HubError> {
+        let cache = Cache::new(&self.cache, &name.repo);
+        let cached = || self.cached(name);
+        if self.offline {
+            let why = format!(
+                "HF_HUB_OFFLINE is set, and {} is missing or incomplete in {cache}",
+                name.repo
+            );
+            let help = "start once without HF_HUB_OFFLINE, or give --model a folder or GGUF file";
+            return cached().ok_or_else(|| HubError::new(why, help));
         }
-        Err(Trouble::Damaged(why)) => {
-            let help = "a proxy changes files, or the hub's copy is damaged: try again later, or \
-                        set HF_ENDPOINT to another hub";
-            in_its_place(cached(name), &why, || Fault::new(&why, help))
+        let client = Client::new(self, cached().is_some())?;
+        match tokio::runtime::Handle::current().block_on(fetched(&client, &cache, name)) {
+            Ok(path) => Ok(path),
+            Err(Trouble::Final(failure)) => Err(failure),
+            Err(Trouble::Passing(why)) => in_its_place(cached(), &why, || client.unreachable(&why)),
+            Err(Trouble::Busy { why, help, .. }) => {
+                in_its_place(cached(), &why, || HubError::new(&why, help))
+            }
+            Err(Trouble::Damaged(why)) => {
+                let help = "a proxy changes files, or the hub's copy is damaged: try again later, or \
+                            set HF_ENDPOINT to another hub";
+                in_its_place(cached(), &why, || HubError::new(&why, help))
+            }
         }
     }
-}
 
-/// The repository's folder in the cache.
-pub(crate) fn folder(name: &Name) -> PathBuf {
-    Cache::of_environment(&name.repo).repo()
-}
-
-/// Downloads again those files of the model at `path` that no longer have their SHA-256.
-pub(crate) fn repair(name: &Name, path: PathBuf) -> Result<PathBuf, Fault> {
-    let files: Vec<PathBuf> = match std::fs::read_dir(&path) {
-        Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
-        Err(_) => {
-            let file = path.file_name().unwrap_or_default().to_string_lossy();
-            parts(&file).iter().map(|part| path.with_file_name(part)).collect()
-        }
-    };
-    let mut removed = false;
-    for file in files {
-        removed |= cache::remove_if_damaged(&file).map_err(|e| cache::disk_fault(&file, &e))?;
+    /// The model in the cache, if it is complete there.
+    pub fn cached(&self, name: &Name) -> Option<PathBuf> {
+        let cache = Cache::new(&self.cache, &name.repo);
+        let commit = cache.commit(&name.revision)?;
+        let folder = cache.snapshot(&commit);
+        let files = cache.files(&commit);
+        let choice = choose(name, &files).ok()?;
+        let whole = match &choice {
+            Choice::File(file) => parts(file).iter().all(|part| folder.join(part).is_file()),
+            Choice::Folder if !name.weights => true,
+            Choice::Folder => weights(&folder, &files)
+                .is_ok_and(|weights| weights.iter().all(|file| folder.join(file).is_file())),
+        };
+        whole.then(|| choice.path(&folder))
     }
-    if removed { get(name) } else { Ok(path) }
+
+    /// The repository's folder in the cache.
+    pub fn folder(&self, name: &Name) -> PathBuf {
+        Cache::new(&self.cache, &name.repo).repo()
+    }
+
+    /// Downloads again those files of the model at `path` that no longer have their SHA-256.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub fn repair(&self, name: &Name, path: PathBuf) -> Result<PathBuf, HubError> {
+        let files: Vec<PathBuf> = match std::fs::read_dir(&path) {
+            Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+            Err(_) => {
+                let file = path.file_name().unwrap_or_default().to_string_lossy();
+                parts(&file).iter().map(|part| path.with_file_name(part)).collect()
+            }
+        };
+        let mut removed = false;
+        for file in files {
+            removed |= cache::remove_if_damaged(&file).map_err(|e| cache::disk_error(&file, &e))?;
+        }
+        if removed { self.get(name) } else { Ok(path) }
+    }
 }
 
 /// What is in the cache instead of what the hub did not give.
 fn in_its_place(
     kept: Option<PathBuf>,
     why: &str,
-    fault: impl FnOnce() -> Fault,
-) -> Result<PathBuf, Fault> {
-    let path = kept.ok_or_else(fault)?;
+    failure: impl FnOnce() -> HubError,
+) -> Result<PathBuf, HubError> {
+    let path = kept.ok_or_else(failure)?;
     tracing::warn!("{why}; using the cached copy");
     Ok(path)
 }
 
-/// The model in the cache, if it is complete there.
-pub(crate) fn cached(name: &Name) -> Option<PathBuf> {
-    let cache = Cache::of_environment(&name.repo);
-    let commit = cache.commit(&name.revision)?;
-    let folder = cache.snapshot(&commit);
-    let files = cache.files(&commit);
-    let choice = choose(name, &files).ok()?;
-    let whole = match &choice {
-        Choice::File(file) => parts(file).iter().all(|part| folder.join(part).is_file()),
-        Choice::Folder => weights(&folder, &files)
-            .is_ok_and(|weights| weights.iter().all(|file| folder.join(file).is_file())),
-    };
-    whole.then(|| choice.path(&folder))
-}
-
-async fn fetched(hub: &Hub, cache: &Cache, name: &Name) -> Result<PathBuf, Trouble> {
+async fn fetched(hub: &Client, cache: &Cache, name: &Name) -> Result<PathBuf, Trouble> {
     let (commit, files) = hub.files(&name.repo, &name.revision).await?;
     let folder = cache.snapshot(&commit);
     let choice = choose(name, &files).map_err(Trouble::Final)?;
@@ -193,7 +240,9 @@ async fn fetched(hub: &Hub, cache: &Cache, name: &Name) -> Result<PathBuf, Troub
             let small = |file: &&String| SMALL.contains(&file.as_str()) || *file == INDEX;
             let small: Vec<String> = files.iter().filter(small).cloned().collect();
             get(&small).await?;
-            get(&weights(&folder, &files).map_err(Trouble::Final)?).await?;
+            if name.weights {
+                get(&weights(&folder, &files).map_err(Trouble::Final)?).await?;
+            }
         }
     }
     cache.refer(&name.revision, &commit).map_err(Trouble::Final)?;
@@ -221,7 +270,7 @@ fn parts(file: &str) -> Vec<String> {
     SplitName::parse(file).map_or_else(|| vec![file.to_owned()], |name| name.parts().collect())
 }
 
-fn choose(name: &Name, files: &[String]) -> Result<Choice, Fault> {
+fn choose(name: &Name, files: &[String]) -> Result<Choice, HubError> {
     let repo = &name.repo;
     let is_model = |file: &&String| file.ends_with(".gguf") && !SplitName::is_later_part(file);
     let ggufs: Vec<&String> = files.iter().filter(is_model).collect();
@@ -234,20 +283,22 @@ fn choose(name: &Name, files: &[String]) -> Result<Choice, Fault> {
             return Ok(Choice::File(file.clone()));
         }
         return Err(match ggufs.is_empty() {
-            true => Fault::new(
+            true => HubError::new(
                 format!("{repo} has no file {file}, nor any other GGUF file"),
                 format!("name the repository without a file: --model {repo}"),
             ),
-            false => Fault::new(format!("{repo} has no file {file}"), format!("it has {}", list())),
+            false => {
+                HubError::new(format!("{repo} has no file {file}"), format!("it has {}", list()))
+            }
         });
     }
     let has = |file: &str| files.iter().any(|have| have == file);
     let weights = files.iter().any(|file| file.ends_with(".safetensors") && !file.contains('/'));
-    if weights && NEEDED.iter().all(|file| has(file)) {
+    if (weights || !name.weights) && NEEDED.iter().all(|file| has(file)) {
         return Ok(Choice::Folder);
     }
     match ggufs.as_slice() {
-        [] => Err(Fault::new(
+        [] => Err(HubError::new(
             format!(
                 "{repo} has no usable model files: neither config.json, tokenizer.json and \
                  *.safetensors, nor a GGUF file"
@@ -255,7 +306,7 @@ fn choose(name: &Name, files: &[String]) -> Result<Choice, Fault> {
             "choose a repository with safetensors or GGUF files; .bin, .pt and ONNX are not read",
         )),
         [one] => Ok(Choice::File((*one).clone())),
-        _ => Err(Fault::new(
+        _ => Err(HubError::new(
             format!("{repo} has several GGUF files: {}", list()),
             format!("name one: --model {repo}:FILE.gguf"),
         )),
@@ -263,7 +314,7 @@ fn choose(name: &Name, files: &[String]) -> Result<Choice, Fault> {
 }
 
 /// The files of weights of a folder, the same that are read when it is opened.
-fn weights(folder: &Path, files: &[String]) -> Result<Vec<String>, Fault> {
+fn weights(folder: &Path, files: &[String]) -> Result<Vec<String>, HubError> {
     if files.iter().any(|file| file == SINGLE) {
         return Ok(vec![SINGLE.to_owned()]);
     }
@@ -272,15 +323,19 @@ fn weights(folder: &Path, files: &[String]) -> Result<Vec<String>, Fault> {
         return Ok(files.iter().filter(top).cloned().collect());
     }
     let path = folder.join(INDEX);
-    let fault = |why: &dyn std::fmt::Display| {
-        Fault::new(format!("{}: {why}", path.display()), "the repository is damaged; try another")
+    let failure = |why: &dyn std::fmt::Display| {
+        HubError::new(
+            format!("{}: {why}", path.display()),
+            "the repository is damaged; try another",
+        )
     };
-    let text = std::fs::read(&path).map(model::without_bom).map_err(|error| fault(&error))?;
-    let index: serde_json::Value = serde_json::from_slice(&text).map_err(|error| fault(&error))?;
-    let map = index["weight_map"].as_object().ok_or_else(|| fault(&"it has no weight_map"))?;
+    let text = std::fs::read(&path).map(crate::without_bom).map_err(|error| failure(&error))?;
+    let index: serde_json::Value =
+        serde_json::from_slice(&text).map_err(|error| failure(&error))?;
+    let map = index["weight_map"].as_object().ok_or_else(|| failure(&"it has no weight_map"))?;
     let names: BTreeSet<&str> = map.values().filter_map(serde_json::Value::as_str).collect();
     match names.iter().find(|name| !plain(name) || name.contains('/')) {
-        Some(odd) => Err(fault(&format_args!("{odd:?} is not the name of a file beside it"))),
+        Some(odd) => Err(failure(&format_args!("{odd:?} is not the name of a file beside it"))),
         None => Ok(names.into_iter().map(str::to_owned).collect()),
     }
 }

@@ -47,7 +47,7 @@ fn what_is_no_name() {
 fn what_of_a_repository_is_the_model() {
     let list = |files: &[&str]| files.iter().map(|file| (*file).to_owned()).collect::<Vec<_>>();
     let chosen = |text: &str, files: &[&str]| {
-        choose(&name(text), &list(files)).map_err(|fault| fault.to_string())
+        choose(&name(text), &list(files)).map_err(|failure| failure.to_string())
     };
     let folder = ["config.json", "tokenizer.json", "model.safetensors", "pytorch_model.bin"];
     assert_eq!(chosen("a/b", &folder), Ok(Choice::Folder));

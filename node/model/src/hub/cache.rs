@@ -1,10 +1,8 @@
 //! The cache of the hub's own tools: blobs by their digest, a folder of links per commit.
 
-use super::fetch::{Hub, Remote, Trouble, hash_rest, hex};
+use super::HubError;
+use super::fetch::{Client, Remote, Trouble, hash_rest, hex};
 use super::plain;
-use crate::fault::Fault;
-use crate::files::expand;
-use crate::models::cache_home;
 use sha2::Sha256;
 use std::fmt;
 use std::fs::{self, File};
@@ -28,22 +26,9 @@ impl fmt::Display for Cache {
     }
 }
 
-/// The path in an environment variable. The hub's own tools expand `~`, `$NAME` and `${NAME}`.
-pub(super) fn path_in(variable: &str) -> Option<PathBuf> {
-    let path = std::env::var_os(variable).filter(|path| !path.is_empty())?;
-    Some(expand(Path::new(&path)))
-}
-
-/// `HF_HOME`, or where it is by default.
-pub(super) fn home() -> PathBuf {
-    path_in("HF_HOME").unwrap_or_else(|| cache_home().join("huggingface"))
-}
-
 impl Cache {
-    pub(super) fn of_environment(repo: &str) -> Self {
-        let named = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(path_in);
-        let root = named.unwrap_or_else(|| home().join("hub"));
-        Self { root, folder: format!("models--{}", repo.replace('/', "--")) }
+    pub(super) fn new(root: &Path, repo: &str) -> Self {
+        Self { root: root.to_owned(), folder: format!("models--{}", repo.replace('/', "--")) }
     }
 
     pub(super) fn repo(&self) -> PathBuf {
@@ -65,7 +50,7 @@ impl Cache {
     }
 
     /// Remembers what a revision is.
-    pub(super) fn refer(&self, revision: &str, commit: &str) -> Result<(), Fault> {
+    pub(super) fn refer(&self, revision: &str, commit: &str) -> Result<(), HubError> {
         if is_commit(revision) || self.commit(revision).as_deref() == Some(commit) {
             return Ok(());
         }
@@ -76,7 +61,7 @@ impl Cache {
         fs::create_dir_all(folder)
             .and_then(|()| fs::write(&draft, commit))
             .and_then(|()| fs::rename(&draft, &path))
-            .map_err(|error| disk_fault(&path, &error))
+            .map_err(|error| disk_error(&path, &error))
     }
 
     /// Paths of the files that a commit's folder holds.
@@ -101,7 +86,7 @@ impl Cache {
     }
 
     /// Refuses what the disk cannot hold, before anything is fetched.
-    pub(super) fn has_room(&self, files: &[Remote]) -> Result<(), Fault> {
+    pub(super) fn has_room(&self, files: &[Remote]) -> Result<(), HubError> {
         let missing = files.iter().map(|file| {
             let blob = self.blob(file);
             let have = fs::metadata(&blob).or_else(|_| fs::metadata(partial(&blob)));
@@ -109,13 +94,13 @@ impl Cache {
         });
         let missing = missing.fold(0, u64::saturating_add);
         let folder = self.repo().join("blobs");
-        fs::create_dir_all(&folder).map_err(|error| disk_fault(&folder, &error))?;
+        fs::create_dir_all(&folder).map_err(|error| disk_error(&folder, &error))?;
         let Ok(disk) = rustix::fs::statvfs(&folder) else { return Ok(()) };
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if missing <= free {
             return Ok(());
         }
-        Err(Fault::new(
+        Err(HubError::new(
             format!(
                 "the model needs {} MB more in {}, and {} MB are free",
                 missing.div_ceil(1_000_000),
@@ -131,30 +116,35 @@ impl Cache {
     }
 
     /// Fetches a file, unless some commit has it already, and puts it into a commit's folder.
-    pub(super) async fn keep(&self, hub: &Hub, commit: &str, file: &Remote) -> Result<(), Trouble> {
+    pub(super) async fn keep(
+        &self,
+        hub: &Client,
+        commit: &str,
+        file: &Remote,
+    ) -> Result<(), Trouble> {
         let blob = self.blob(file);
         if !blob.is_file() {
             let _lock = self.lock(file).map_err(Trouble::Final)?;
             if !blob.is_file() {
                 hub.download(file, &partial(&blob)).await?;
                 fs::rename(partial(&blob), &blob)
-                    .map_err(|error| Trouble::Final(disk_fault(&blob, &error)))?;
+                    .map_err(|error| Trouble::Final(disk_error(&blob, &error)))?;
             }
         }
         self.link(commit, file).map_err(Trouble::Final)
     }
 
-    fn link(&self, commit: &str, file: &Remote) -> Result<(), Fault> {
+    fn link(&self, commit: &str, file: &Remote) -> Result<(), HubError> {
         debug_assert!(plain(&file.path), "checked when it was listed");
         let path = self.snapshot(commit).join(&file.path);
         let folder = path.parent().unwrap_or(&self.root);
-        fs::create_dir_all(folder).map_err(|error| disk_fault(folder, &error))?;
+        fs::create_dir_all(folder).map_err(|error| disk_error(folder, &error))?;
         let up = "../".repeat(2 + file.path.matches('/').count());
         let _ = fs::remove_file(&path);
         match std::os::unix::fs::symlink(format!("{up}blobs/{}", file.etag), &path) {
             // Another process was quicker.
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                Err(disk_fault(&path, &error))
+                Err(disk_error(&path, &error))
             }
             _ => Ok(()),
         }
@@ -162,16 +152,16 @@ impl Cache {
 
     /// One process at a time fetches a file; the hub's own tools heed this lock too. It ends with
     /// the process.
-    fn lock(&self, file: &Remote) -> Result<File, Fault> {
+    fn lock(&self, file: &Remote) -> Result<File, HubError> {
         let folder = self.root.join(".locks").join(&self.folder);
         let path = folder.join(format!("{}.lock", file.etag));
-        let fault = |error: &io::Error| disk_fault(&path, error);
-        fs::create_dir_all(&folder).map_err(|error| fault(&error))?;
+        let failure = |error: &io::Error| disk_error(&path, error);
+        fs::create_dir_all(&folder).map_err(|error| failure(&error))?;
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
-        let lock = lock.map_err(|error| fault(&error))?;
+        let lock = lock.map_err(|error| failure(&error))?;
         if lock.try_lock().is_err() {
             tracing::info!(file = file.path, "another process is downloading this file; waiting");
-            lock.lock().map_err(|error| fault(&error))?;
+            lock.lock().map_err(|error| failure(&error))?;
         }
         Ok(lock)
     }
@@ -204,7 +194,7 @@ pub(super) fn is_commit(revision: &str) -> bool {
 }
 
 /// What a disk refused.
-pub(super) fn disk_fault(path: &Path, error: &io::Error) -> Fault {
+pub(super) fn disk_error(path: &Path, error: &io::Error) -> HubError {
     let help = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             "the disk is full: free some space and start again to resume, or name \
@@ -212,5 +202,5 @@ pub(super) fn disk_fault(path: &Path, error: &io::Error) -> Fault {
         }
         _ => "check the folder, or name another one in HF_HOME",
     };
-    Fault::new(format!("{}: {error}", path.display()), help)
+    HubError::new(format!("{}: {error}", path.display()), help)
 }

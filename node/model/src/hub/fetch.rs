@@ -1,12 +1,12 @@
 //! The hub over HTTP.
 
-use super::cache::{self, disk_fault};
-use super::plain;
+use super::HubError;
+use super::cache::{self, disk_error};
 use super::progress::Progress;
-use crate::fault::Fault;
+use super::{Hub, plain};
 use futures::StreamExt;
 use reqwest::header::{CONTENT_RANGE, ETAG, HeaderMap, HeaderValue, RANGE, RETRY_AFTER};
-use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use rustls::{ClientConfig, RootCertStore, crypto::ring};
 use rustls_platform_verifier::BuilderVerifierExt;
 use serde_json::Value;
@@ -32,16 +32,6 @@ const LATER: &str = "start again later to resume, or set HF_ENDPOINT to a mirror
 /// Largest list of files, in bytes.
 const LIST_MAX: usize = 64 << 20;
 
-/// True when the environment forbids to ask the hub.
-pub(super) fn offline() -> bool {
-    let set = |name: &str| std::env::var(name).is_ok_and(|value| is_true(&value));
-    set("HF_HUB_OFFLINE") || set("TRANSFORMERS_OFFLINE")
-}
-
-fn is_true(value: &str) -> bool {
-    matches!(value.to_ascii_uppercase().as_str(), "1" | "ON" | "YES" | "TRUE")
-}
-
 /// Why the hub did not give something.
 pub(super) enum Trouble {
     /// It may next time, and the cache may do until then.
@@ -54,7 +44,7 @@ pub(super) enum Trouble {
     },
     /// What came is not what the hub says it is; the cache may do.
     Damaged(String),
-    Final(Fault),
+    Final(HubError),
 }
 
 /// A file of a repository.
@@ -68,40 +58,28 @@ pub(super) struct Remote {
     pub(super) size: Option<u64>,
 }
 
-/// The hub that the environment names.
-pub(super) struct Hub {
+/// The connection to a hub.
+pub(super) struct Client {
     endpoint: String,
     token: Option<HeaderValue>,
-    http: Client,
+    http: reqwest::Client,
     /// Follows only what stays at the hub: what is said of a file is said there.
-    asks: Client,
+    asks: reqwest::Client,
     /// The cache has the model, so a busy hub is not worth waiting for.
     cached: bool,
 }
 
-/// The token of the environment, or the one that the hub's tools keep.
-fn token() -> Option<HeaderValue> {
-    let clean = |text: &str| {
-        let token = crate::files::unquote(text);
-        (!token.is_empty()).then(|| Zeroizing::new(format!("Bearer {token}")))
-    };
-    let variable = |name: &str| clean(&Zeroizing::new(std::env::var(name).ok()?));
-    let file = || {
-        if std::env::var("HF_HUB_DISABLE_IMPLICIT_TOKEN").is_ok_and(|value| is_true(&value)) {
-            return None;
-        }
-        let path = cache::path_in("HF_TOKEN_PATH").unwrap_or_else(|| cache::home().join("token"));
-        clean(&crate::files::read_secret(&path).ok()?)
-    };
-    let bearer =
-        ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(variable).or_else(file)?;
-    let mut header = HeaderValue::from_str(&bearer).ok()?;
+fn bearer(token: &str) -> Option<HeaderValue> {
+    let mut header = HeaderValue::from_str(&Zeroizing::new(format!("Bearer {token}"))).ok()?;
     header.set_sensitive(true);
     Some(header)
 }
 
-/// Certificates are checked by what the system trusts.
-fn tls() -> Result<ClientConfig, rustls::Error> {
+/// TLS for an HTTP client, with the certificates that the system trusts.
+///
+/// # Errors
+/// The TLS library refuses its own defaults.
+pub fn tls() -> Result<ClientConfig, rustls::Error> {
     let builder = || {
         ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
@@ -117,27 +95,26 @@ fn tls() -> Result<ClientConfig, rustls::Error> {
     }
 }
 
-impl Hub {
-    pub(super) fn of_environment(cached: bool) -> Result<Self, Fault> {
-        let endpoint = std::env::var("HF_ENDPOINT").ok().filter(|text| !text.trim().is_empty());
-        let endpoint = endpoint.as_deref().unwrap_or(HUB).trim().trim_end_matches('/').to_owned();
+impl Client {
+    pub(super) fn new(hub: &Hub, cached: bool) -> Result<Self, HubError> {
+        let endpoint = hub.endpoint.as_deref().unwrap_or(HUB).trim_end_matches('/').to_owned();
         let help = "HF_ENDPOINT is the address of a hub, as https://huggingface.co";
         if endpoint.split('/').nth(2).is_some_and(|host| host.contains('@')) {
-            return Err(Fault::usage(
+            return Err(HubError::usage(
                 "HF_ENDPOINT holds a name or password",
                 "set HF_TOKEN instead",
             ));
         }
         if !endpoint.starts_with("https://") && !endpoint.starts_with("http://") {
-            return Err(Fault::usage(format!("HF_ENDPOINT {endpoint:?} is not a URL"), help));
+            return Err(HubError::usage(format!("HF_ENDPOINT {endpoint:?} is not a URL"), help));
         }
         if endpoint.contains(['?', '#']) {
-            return Err(Fault::usage("HF_ENDPOINT holds more than an address and a path", help));
+            return Err(HubError::usage("HF_ENDPOINT holds more than an address and a path", help));
         }
-        let fault = |error: &dyn std::fmt::Display| Fault::new(error, help);
-        let config = tls().map_err(|error| fault(&error))?;
+        let failure = |error: &dyn std::fmt::Display| HubError::new(error, help);
+        let config = tls().map_err(|error| failure(&error))?;
         let builder = || {
-            Client::builder()
+            reqwest::Client::builder()
                 .tls_backend_preconfigured(config.clone())
                 .connect_timeout(CONNECT)
                 .read_timeout(SILENCE)
@@ -150,14 +127,15 @@ impl Hub {
                 false => attempt.stop(),
             }
         });
-        let http = builder().build().map_err(|error| fault(&error))?;
-        let asks = builder().redirect(home).build().map_err(|error| fault(&error))?;
-        Ok(Self { endpoint, token: token(), http, asks, cached })
+        let http = builder().build().map_err(|error| failure(&error))?;
+        let asks = builder().redirect(home).build().map_err(|error| failure(&error))?;
+        let token = hub.token.as_ref().and_then(|token| bearer(token));
+        Ok(Self { endpoint, token, http, asks, cached })
     }
 
     /// What is said when the hub did not answer and the cache does not help.
-    pub(super) fn unreachable(&self, why: &str) -> Fault {
-        Fault::new(
+    pub(super) fn unreachable(&self, why: &str) -> HubError {
+        HubError::new(
             why,
             format!(
                 "check the connection to {} (HF_ENDPOINT sets a mirror, HTTPS_PROXY a proxy) and \
@@ -250,7 +228,7 @@ impl Hub {
     }
 
     async fn attempt(&self, file: &Remote, into: &Path) -> Result<(), Trouble> {
-        let disk = |error: io::Error| Trouble::Final(disk_fault(into, &error));
+        let disk = |error: io::Error| Trouble::Final(disk_error(into, &error));
         let mut growing = Growing::open(into, file.size).map_err(disk)?;
         if file.size != Some(growing.length) {
             let mut request = self.request(&self.http, Method::GET, &file.url);
@@ -302,7 +280,7 @@ impl Hub {
         right
     }
 
-    fn request(&self, client: &Client, method: Method, url: &str) -> RequestBuilder {
+    fn request(&self, client: &reqwest::Client, method: Method, url: &str) -> RequestBuilder {
         let request = client.request(method, url);
         match &self.token {
             Some(token) => request.header(reqwest::header::AUTHORIZATION, token),
@@ -343,7 +321,7 @@ impl Hub {
             let time = wait.map(|wait| format!(" for the next {} s", wait.as_secs()));
             Trouble::Busy { why: what(&(words.to_owned() + &time.unwrap_or_default())), help, wait }
         };
-        let fault = match (code.as_str(), status.as_u16()) {
+        let failure = match (code.as_str(), status.as_u16()) {
             (_, 429) => {
                 let help = match self.token {
                     Some(_) => LATER,
@@ -353,28 +331,28 @@ impl Hub {
             }
             (_, 500..) => return busy("the hub is unavailable", LATER),
             (_, 408 | 416) => return Trouble::Passing(what("the request failed")),
-            ("GatedRepo", _) | (_, 403) => Fault::new(
+            ("GatedRepo", _) | (_, 403) => HubError::new(
                 what("access is limited to accounts that accepted its terms"),
                 format!("accept them at {at}, and set HF_TOKEN to a token of that account"),
             ),
-            ("RevisionNotFound", _) => Fault::new(what("there is no such revision"), spelling),
-            ("EntryNotFound", _) => Fault::new(what("a listed file is missing"), spelling),
-            (_, 401) if self.token.is_some() => Fault::new(
+            ("RevisionNotFound", _) => HubError::new(what("there is no such revision"), spelling),
+            ("EntryNotFound", _) => HubError::new(what("a listed file is missing"), spelling),
+            (_, 401) if self.token.is_some() => HubError::new(
                 what("there is no such repository, or HF_TOKEN may not read it"),
                 "check the spelling, and that HF_TOKEN is valid and may read it",
             ),
-            (_, 401) => Fault::new(
+            (_, 401) => HubError::new(
                 what("there is no such repository, or it is private or gated"),
                 format!("check the spelling; else accept its terms at {at} and set HF_TOKEN"),
             ),
-            (_, 404) => Fault::new(what("there is no such repository"), spelling),
-            _ => Fault::new(what("the hub refused the request"), spelling),
+            (_, 404) => HubError::new(what("there is no such repository"), spelling),
+            _ => HubError::new(what("the hub refused the request"), spelling),
         };
-        Trouble::Final(fault)
+        Trouble::Final(failure)
     }
 
     fn odd(&self, url: &str, why: &str) -> Trouble {
-        Trouble::Final(Fault::new(
+        Trouble::Final(HubError::new(
             format!("unexpected response from {url}: {why}"),
             "check HF_ENDPOINT and any proxies or captive portals",
         ))
