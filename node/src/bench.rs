@@ -32,6 +32,7 @@ pub(crate) async fn frontend(args: &BenchFrontend) -> Result<(), Fault> {
     if args.quick {
         options = options.quick();
     }
+    options.beside.clone_from(&args.beside);
     options.concurrency = args.concurrency.clone().unwrap_or(options.concurrency);
     options.requests = args.requests.unwrap_or(options.requests);
     options.history = args.history.clone().unwrap_or(options.history);

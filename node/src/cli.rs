@@ -298,6 +298,9 @@ pub(crate) struct BenchFrontend {
     /// Streams to abandon before measuring memory again.
     #[arg(long, value_parser = clap::value_parser!(u64).range(0..=10_000_000))]
     pub(crate) abandoned: Option<u64>,
+    /// Also measure the short requests of this other dynamo-node binary, and give the ratio.
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    pub(crate) beside: Option<PathBuf>,
     /// A rough run that takes seconds.
     #[arg(long)]
     pub(crate) quick: bool,

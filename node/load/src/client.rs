@@ -206,6 +206,8 @@ pub struct Outcome {
     pub cached: CachedTokens,
     /// Prompt tokens computed.
     pub computed: u64,
+    /// For each time that the stream went on elsewhere, the tokens that were cached there.
+    pub resumed: Vec<CachedTokens>,
     /// Id of the node that took the call.
     pub entry_node: String,
     /// Id of the node that served it.

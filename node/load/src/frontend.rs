@@ -38,6 +38,8 @@ const MODEL: &str = "bench-bpe";
 const QUESTIONS: u64 = 2_000;
 /// Longest single answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+/// Turns that two binaries take at each arm.
+const ROUNDS: usize = 5;
 /// Turns before the measured ones.
 const TURNS_BEFORE: u32 = 2;
 
@@ -50,6 +52,8 @@ const CONFIG: &str = "[dram]\nmib = 1\n[nvme]\nmib = 0\n[engine.mock]\nspeedup =
 pub struct FrontendOptions {
     /// The `dynamo-node` binary.
     pub binary: PathBuf,
+    /// Another binary whose short requests are measured in turns with this one's.
+    pub beside: Option<PathBuf>,
     /// How it was built, for the report.
     pub profile: String,
     /// Short requests at once, one arm each.
@@ -73,6 +77,7 @@ impl FrontendOptions {
     pub fn new(binary: impl Into<PathBuf>, profile: &str) -> Self {
         Self {
             binary: binary.into(),
+            beside: None,
             profile: profile.to_owned(),
             concurrency: vec![1, 32, 256],
             requests: 10_000,
@@ -117,7 +122,11 @@ async fn measure(
     say: &mut impl FnMut(&str),
 ) -> Result<FrontendReport, LoadError> {
     say("starting three nodes and the echo server");
-    let bench = Bench::start(options).await?;
+    let bench = Bench::start(options, &options.binary).await?;
+    let other = match &options.beside {
+        Some(binary) => Some(Bench::start(options, binary).await?),
+        None => None,
+    };
     let mut report = FrontendReport {
         profile: options.profile.clone(),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
@@ -144,6 +153,9 @@ async fn measure(
                 }
                 _ => None,
             };
+            if let Some(other) = other.as_ref().filter(|_| path != Path::Echo) {
+                short.of_other = Some(bench.ratio(other, (answer, path, *concurrency)).await?);
+            }
             report.short.push(short);
         }
     }
@@ -260,12 +272,15 @@ fn per(ms: f64, count: u64) -> f64 {
 }
 
 impl<'a> Bench<'a> {
-    async fn start(options: &'a FrontendOptions) -> Result<Self, LoadError> {
+    async fn start(
+        options: &'a FrontendOptions,
+        binary: &std::path::Path,
+    ) -> Result<Self, LoadError> {
         let root = tempfile::Builder::new().prefix("dynamo-frontend-").tempdir();
         let root = root.map_err(LoadError::io("create a temporary folder"))?;
         let model = root.path().join(MODEL);
         model::write(&model)?;
-        let mut fleet = FleetOptions::new(&options.binary, 3);
+        let mut fleet = FleetOptions::new(binary, 3);
         fleet.model = Some(model.display().to_string());
         fleet.config = CONFIG.into();
         let node = |engine: &str| NodeOptions {
@@ -331,9 +346,25 @@ impl<'a> Bench<'a> {
             entry_us: us(0).unwrap_or_default(),
             serving_us: us(1),
             of_echo: None,
+            of_other: None,
             latency_ms: outcome.times.percentiles(),
             per_s: (outcome.done as f64 / outcome.took.as_secs_f64()).round(),
         })
+    }
+
+    /// The median of this binary's CPU time for an arm over the other's, all nodes together.
+    async fn ratio(&self, other: &Self, arm: (&str, Path, u32)) -> Result<f64, LoadError> {
+        let cpu = async |bench: &Self| {
+            let short = bench.short(arm.0, arm.1, arm.2).await?;
+            Ok::<_, LoadError>(short.entry_us + short.serving_us.unwrap_or(0.0))
+        };
+        let mut ratios = [0.0; ROUNDS];
+        for ratio in &mut ratios {
+            let theirs = cpu(other).await?;
+            *ratio = cpu(self).await? / theirs;
+        }
+        ratios.sort_by(f64::total_cmp);
+        Ok(rounded(ratios[ROUNDS / 2]))
     }
 
     /// One session: its first request, then turn after turn.

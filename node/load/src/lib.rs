@@ -2,8 +2,8 @@
 //!
 //! [`fleet`] starts and kills processes of the node binary; [`client`] makes one streamed call in
 //! either dialect; [`agents`] says what agents send (pure, from a seed); [`drive`] lets them call;
-//! [`report`] and [`ceiling`] turn outcomes into figures; [`mod@bench`], [`demo`] and [`mod@crash`]
-//! join these; [`frontend`] measures what a request costs a node.
+//! [`report`] and [`ceiling`] turn outcomes into figures; [`mod@bench`], [`demo`], [`mod@crash`] and
+//! [`mod@streams`] join these; [`frontend`] measures what a request costs a node.
 //!
 //! It knows nodes only from outside: flags, the ready line, HTTP. No other crate of the node is
 //! used but the vocabulary.
@@ -20,6 +20,7 @@ pub mod error;
 pub mod fleet;
 pub mod frontend;
 pub mod report;
+pub mod streams;
 pub mod talk;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! kill -9 of a serving node: before the first token the request goes elsewhere, in the middle of
-//! a stream the client is told in its dialect; the others notice, and the node can come back.
+//! kill -9 of a serving node: before the first token the request goes elsewhere; a stream that cannot
+//! go on elsewhere ends in its dialect; the others notice, and the node can come back.
 
 use crate::kit::{Cluster, Spinners, entry_only, eventually};
 use crate::models::{slow, tiny};
@@ -15,19 +15,6 @@ async fn entry_and_two(model: &std::path::Path) -> Cluster {
     Cluster::start(model, vec![entry_only(), NodeOptions::default(), NodeOptions::default()]).await
 }
 
-/// Waits until one of the nodes 1 and 2 works on something; returns its position.
-async fn serving(cluster: &Cluster) -> usize {
-    eventually("a node serves the request", async || {
-        for node in [1, 2] {
-            if cluster.leases(node).await > 0.0 {
-                return Some(node);
-            }
-        }
-        None
-    })
-    .await
-}
-
 #[tokio::test]
 async fn before_the_first_token_a_request_goes_elsewhere() {
     let mut cluster = entry_and_two(slow()).await;
@@ -38,7 +25,7 @@ async fn before_the_first_token_a_request_goes_elsewhere() {
     let url = cluster.url(0, path(Dialect::Chat));
     let request = cluster.http.post(url).json(&body(&cluster, &prompt, 4, false));
     let request = tokio::spawn(request.send());
-    let victim = serving(&cluster).await;
+    let victim = cluster.serving().await;
     cluster.fleet.node_mut(victim).kill9().await.unwrap();
     let response = request.await.unwrap().unwrap();
     assert_eq!(response.status(), 200);
@@ -63,7 +50,7 @@ async fn before_the_first_token_a_request_goes_elsewhere() {
 }
 
 #[tokio::test]
-async fn in_the_middle_of_a_stream_the_client_is_told() {
+async fn the_client_of_a_stream_that_is_bound_to_the_dead_node_is_told() {
     let mut cluster = entry_and_two(slow()).await;
     let victim = cluster.id(1);
     let mut streams = Vec::new();

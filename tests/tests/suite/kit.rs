@@ -153,6 +153,34 @@ impl Cluster {
         self.metrics(node).await["dynamo_node_leases"]
     }
 
+    /// Waits until a node runs or queues a request; returns its position.
+    pub(crate) async fn serving(&self) -> usize {
+        eventually("a node serves a request", async || {
+            for node in self.fleet.nodes().iter().filter(|node| node.running()) {
+                if self.metrics(node.index()).await["dynamo_node_running_requests"] > 0.0 {
+                    return Some(node.index());
+                }
+            }
+            None
+        })
+        .await
+    }
+
+    /// Waits until no running node holds a batch slot or a lease, or is believed to have load.
+    pub(crate) async fn is_idle(&self) {
+        for node in self.fleet.nodes().iter().filter(|node| node.running()).map(|n| n.index()) {
+            eventually(&format!("n{node} is idle"), async || {
+                let metrics = self.metrics(node).await;
+                let held = metrics["dynamo_node_running_requests"] + metrics["dynamo_node_leases"];
+                let own = self.view(node, &self.id(node)).await;
+                let load =
+                    ["running", "waiting"].map(|key| own["engines"][0]["load"][key].as_f64());
+                (held + load.into_iter().flatten().sum::<f64>() == 0.0).then_some(())
+            })
+            .await;
+        }
+    }
+
     /// Where a prompt would go, as a node sees it.
     pub(crate) async fn explain(&self, entry: usize, text: &str, salt: &str) -> Value {
         let body = json!({
@@ -246,4 +274,11 @@ impl Drop for Spinners {
             let _ = thread.join();
         }
     }
+}
+
+/// A node with the mock engine, whose answers end only at their limit; `settings` go into its section.
+pub(crate) fn mock(settings: &str) -> NodeOptions {
+    with_config(&format!(
+        "[engine]\nkind = \"mock\"\n[engine.mock]\nanswer_tokens = 0\n{settings}\n"
+    ))
 }

@@ -1,8 +1,9 @@
 //! This build and the last release: each opens the other's data folder, and they form one cluster.
 
-use crate::kit::{Cluster, PATIENCE, binary, entry_only, eventually, with_config};
+use crate::kit::{Cluster, PATIENCE, binary, entry_only, eventually, mock, with_config};
 use crate::models::tiny;
 use crate::prompts::text;
+use crate::stream::chat;
 use load::fleet::NodeOptions;
 use serde_json::json;
 use std::os::unix::fs::symlink;
@@ -115,4 +116,53 @@ async fn the_level_rises_when_the_last_old_node_is_gone_and_survives_a_restart()
     cluster.fleet.node_mut(1).restart().await.unwrap();
     cluster.sees(1, &cluster.id(0), "alive").await;
     assert_eq!(wire(&cluster).await["level"], 6);
+}
+
+#[tokio::test]
+async fn a_stream_of_an_old_entry_node_moves_off_a_draining_node_and_leaves_nothing_behind() {
+    let Some(old) = released() else { return };
+    let entry = NodeOptions { binary: Some(old), ..entry_only() };
+    let cluster = Cluster::mixed(vec![entry, mock(""), mock("")]).await;
+    let (whole, _) = chat(&cluster, "Hello", 400, json!({})).await.said().await;
+    for reads_on in [true, false] {
+        let mut stream =
+            chat(&cluster, "Hello", if reads_on { 400 } else { 50_000 }, json!({})).await;
+        stream.content().await;
+        let first = serving(&cluster).await;
+        cluster.post(first, "/admin/v1/drain", &json!({})).await;
+        eventually("it moved", async || (cluster.leases(3 - first).await == 1.0).then_some(()))
+            .await;
+        if reads_on {
+            assert_eq!(stream.said().await.0, whole);
+        } else {
+            drop(stream);
+        }
+        for node in [1, 2] {
+            eventually("its lease ends", async || {
+                (cluster.leases(node).await == 0.0).then_some(())
+            })
+            .await;
+        }
+        cluster.http.delete(cluster.url(first, "/admin/v1/drain")).send().await.unwrap();
+        cluster.fleet.wait_whole(PATIENCE).await.unwrap();
+    }
+}
+
+/// Which of the nodes 1 and 2 holds a lease. The last release has no other metric for it.
+async fn serving(cluster: &Cluster) -> usize {
+    if cluster.leases(1).await > 0.0 { 1 } else { 2 }
+}
+
+#[tokio::test]
+async fn a_stream_goes_on_when_an_old_serving_node_dies() {
+    let Some(old) = released() else { return };
+    let old = NodeOptions { binary: Some(old), ..mock("") };
+    let mut cluster = Cluster::mixed(vec![entry_only(), old.clone(), old]).await;
+    let (whole, _) = chat(&cluster, "Hello", 400, json!({})).await.said().await;
+    let mut stream = chat(&cluster, "Hello", 400, json!({})).await;
+    stream.content().await;
+    let victim = serving(&cluster).await;
+    cluster.fleet.node_mut(victim).kill9().await.unwrap();
+    let (said, route) = stream.said().await;
+    assert_eq!((said, &route["resumed"][0]["cause"]), (whole, &json!("node_lost")));
 }

@@ -75,3 +75,55 @@ impl Stream {
 fn has_content(text: &str) -> bool {
     text.matches("\"content\":\"").count() > text.matches("\"content\":\"\"").count()
 }
+
+/// What the events of a Chat stream come to.
+#[derive(PartialEq, Debug, Default)]
+pub(crate) struct Said {
+    /// Reasoning, text, and the names and arguments of calls.
+    pub(crate) text: String,
+    pub(crate) logprobs: Vec<Value>,
+    /// The finish reason, or the error.
+    pub(crate) end: Value,
+    /// Tokens of prompt and answer.
+    pub(crate) usage: [Value; 2],
+}
+
+impl Stream {
+    /// Reads a Chat stream to its end; returns its `nvext.route` too.
+    pub(crate) async fn said(self) -> (Said, Value) {
+        let (mut said, mut route) = (Said::default(), Value::Null);
+        for event in self.rest().await.iter().filter(|data| *data != "[DONE]") {
+            let event: Value = serde_json::from_str(event).unwrap();
+            let (choice, usage) = (&event["choices"][0], &event["usage"]);
+            let (delta, call) = (&choice["delta"], &choice["delta"]["tool_calls"][0]["function"]);
+            let texts =
+                [&delta["reasoning_content"], &delta["content"], &call["name"], &call["arguments"]];
+            said.text.extend(texts.into_iter().filter_map(Value::as_str));
+            said.logprobs
+                .extend(choice["logprobs"]["content"].as_array().into_iter().flatten().cloned());
+            let [prompt, answer] = &mut said.usage;
+            for (place, value) in [
+                (&mut said.end, &choice["finish_reason"]),
+                (prompt, &usage["prompt_tokens"]),
+                (answer, &usage["completion_tokens"]),
+                (&mut route, &event["nvext"]["route"]),
+            ] {
+                if !value.is_null() {
+                    *place = value.clone();
+                }
+            }
+            if let Some(error) = event.get("error") {
+                said.end = error["message"].clone();
+            }
+        }
+        (said, route)
+    }
+}
+
+/// A streamed Chat request with usage, and with the fields of `more`.
+pub(crate) async fn chat(cluster: &Cluster, text: &str, max_tokens: u32, more: Value) -> Stream {
+    let mut body = body(cluster, text, max_tokens, true);
+    body["stream_options"] = json!({"include_usage": true});
+    body.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
+    Stream::open(cluster, 0, Dialect::Chat, &body).await
+}

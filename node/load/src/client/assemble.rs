@@ -123,6 +123,9 @@ impl Assembler {
             outcome.outcome = text("outcome");
             outcome.cached = serde_json::from_value::<CachedTokens>(route["cached_tokens"].clone())
                 .map_err(|_| bad("route.cached_tokens"))?;
+            let seams = route["resumed"].as_array().into_iter().flatten();
+            let cached = seams.map(|seam| serde_json::from_value(seam["cached_tokens"].clone()));
+            outcome.resumed = cached.collect::<Result<_, _>>().map_err(|_| bad("route.resumed"))?;
             outcome.computed =
                 route["computed_tokens"].as_u64().ok_or_else(|| bad("route.computed_tokens"))?;
         }

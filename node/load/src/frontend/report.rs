@@ -74,6 +74,8 @@ pub struct Short {
     pub serving_us: Option<f64>,
     /// How many times the echo's CPU time at the same concurrency the node that was asked takes.
     pub of_echo: Option<f64>,
+    /// How many times the CPU time of the other binary (`--beside`) all nodes take.
+    pub of_other: Option<f64>,
     /// From the first byte out to the last byte in, in milliseconds.
     pub latency_ms: Percentiles,
     /// Answers per second.
@@ -173,13 +175,13 @@ impl FrontendReport {
             text,
             "{} build, {} CPUs; idle nodes take {} (entry) and {} (serving) ms of CPU per second\n\n\
              Short requests, about 25 tokens in; whole: 4 out, stream: 64 out. CPU time.\n\
-             answer path     c  requests fail  entry us  serving us  x echo  p50 ms  p99 ms     1/s",
+             answer path     c  requests fail  entry us  serving us  x echo  p50 ms  p99 ms     1/s  x other",
             self.profile, self.cpus, self.idle_ms_s.entry, self.idle_ms_s.serving,
         );
         for s in &self.short {
             let _ = writeln!(
                 text,
-                "{:<6} {:<5} {:>4} {:>9} {:>4} {:>9.0} {:>11} {:>7} {:>7} {:>7} {:>7.0}",
+                "{:<6} {:<5} {:>4} {:>9} {:>4} {:>9.0} {:>11} {:>7} {:>7} {:>7} {:>7.0} {:>8}",
                 s.answer,
                 s.path.name(),
                 s.concurrency,
@@ -191,6 +193,7 @@ impl FrontendReport {
                 shown(s.latency_ms.p50),
                 shown(s.latency_ms.p99),
                 s.per_s,
+                shown(s.of_other),
             );
         }
         let _ = writeln!(
