@@ -136,9 +136,13 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "DYNAMO_ALLOW_ORIGIN", value_delimiter = ',', value_name = "ORIGIN")]
     #[arg(value_parser = StringValueParser::new().try_map(OriginPattern::try_from))]
     pub(crate) allow_origin: Vec<OriginPattern>,
-    /// Engine: embedded, mock, or none for a node that only forwards requests [default: embedded].
+    /// Engine: embedded, openai (a running vLLM, llama.cpp, Ollama or other OpenAI-compatible server),
+    /// mock, or none for a node that only forwards requests [default: embedded].
     #[arg(long, env = "DYNAMO_ENGINE", value_name = "KIND")]
     pub(crate) engine: Option<String>,
+    /// Address of the server for --engine openai, such as `http://127.0.0.1:8080`.
+    #[arg(long, env = "DYNAMO_ENGINE_URL", value_name = "URL")]
+    pub(crate) engine_url: Option<String>,
     /// Model: a folder, a GGUF file, a name in the model cache or on the Hugging Face hub (org/name,
     /// org/name@revision, org/name:FILE.gguf), or builtin (for the mock engine)
     /// [default: SmolLM2-135M-Instruct].

@@ -201,6 +201,8 @@ pub enum Kv {
     Own {
         /// Sequences may share blocks only if their salts are equal.
         salt: PrefixHash,
+        /// Tokens of the prompt that the engine is believed to have.
+        cached: u32,
     },
 }
 

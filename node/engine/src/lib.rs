@@ -1,12 +1,12 @@
-//! I/O: the [`Engine`] trait, the embedded engine, and the mock engine.
+//! I/O: the [`Engine`] trait, the embedded engine, the mock engine, and other servers as guests.
 //!
 //! An engine takes [`Job`]s (token ids in, a lease on slots, a channel out), runs them together and
-//! tells the block manager which blocks it sealed. It never sees text, peers or the index, never
+//! tells the block manager which blocks it sealed. It never sees peers or the index, never
 //! frees a slot, and never blocks a caller. [`Embedded`] is a decoder of its own for Llama and
 //! Qwen3 on the CPU, on one OS thread; [`MockEngine`] is the pure machine of `mock` on one, which
-//! computes nothing but takes as long.
+//! computes nothing but takes as long. A [`Guest`] sends text to a server that owns its KV cache.
 //!
-//! Invariants: a sequence's logits have equal bits however its prompt is cut into chunks, whatever
+//! Invariants, the first two of resident engines only: a sequence's logits have equal bits however its prompt is cut into chunks, whatever
 //! runs beside it, and whether its blocks were computed, reused or imported; a shared slot is never
 //! written; a job's guard is dropped exactly when no more write to its slots can land; every job's
 //! channel ends with one `Finished` or `Failed`, unless its reader left; a constrained answer that
@@ -21,6 +21,7 @@ mod controls;
 mod decoder;
 mod early;
 mod embedded;
+mod guest;
 mod guided;
 mod inbox;
 mod math;
@@ -35,5 +36,6 @@ mod worker;
 
 pub use api::{Engine, EngineError, Health, Job};
 pub use embedded::{Embedded, EmbeddedConfig};
+pub use guest::{Endpoint, Guest, GuestConfig, Server, ServerError};
 pub use mock_engine::{MockConfig, MockEngine, ScriptError, Scripts, Timing};
 pub use pool::storage_namespace;

@@ -36,6 +36,7 @@ use zeroize::Zeroizing;
 
 mod disk;
 mod engines;
+mod guest;
 mod tasks;
 
 /// Frames of peers that may wait for the gossip machine; more wait in the rim.

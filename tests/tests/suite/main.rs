@@ -28,6 +28,7 @@ mod equal_tokens;
 mod fetches;
 mod garbage;
 mod gone_clients;
+mod guests;
 mod house;
 mod hub;
 mod inputs;

@@ -20,6 +20,9 @@ use tokio::sync::mpsc;
 
 /// Reads the model and starts the engine. Slow, and blocking.
 pub(super) fn start(config: &Config, clock: Clock) -> Result<Served, Fault> {
+    if let Some(url) = config.engine.server()? {
+        return super::guest::start(&config.engine, url);
+    }
     if config.engine.kind != "none" {
         return resident(config, clock);
     }

@@ -243,7 +243,8 @@ impl Machine for Run {
             (_, In::Cancel) => self.end(out),
             (State::Queued, In::Admitted(Ok(()))) if self.engine.owns_kv => {
                 self.state = State::Running(None);
-                out.push(Out::Submit(Kv::Own { salt: self.engine.key.guest_salt() }));
+                let cached = self.request.placed.plan.estimate.local_tokens;
+                out.push(Out::Submit(Kv::Own { salt: self.engine.key.guest_salt(), cached }));
             }
             (State::Queued, In::Admitted(Ok(()))) => {
                 self.admitted = now;

@@ -1,0 +1,174 @@
+//! What a configuration must satisfy beyond its types.
+
+use super::Config;
+use crate::fault::Fault;
+use std::net::SocketAddr;
+
+impl Config {
+    pub(super) fn check(&self) -> Result<(), Fault> {
+        if let Some((key, dir)) = self.unexpanded().find(|(_, dir)| !dir.exists()) {
+            return Err(Fault::usage(
+                format!("cannot expand {} ({key})", dir.display()),
+                "write the full path; only ~/ and variables that are set are expanded",
+            ));
+        }
+        self.check_addresses()?;
+        self.check_choices()?;
+        self.check_numbers()
+    }
+
+    fn check_addresses(&self) -> Result<(), Fault> {
+        let usage = |message: String, help: &str| Err(Fault::usage(message, help));
+        let exposed = |addr: &SocketAddr| !addr.ip().is_loopback();
+        if exposed(&self.http.listen) && !self.http.insecure && self.http.keys.is_none() {
+            return usage(
+                format!("{} can be reached by others and no API keys are set", self.http.listen),
+                "name a file of API keys with http.keys, listen on 127.0.0.1, or pass --insecure-http when \
+                 the network itself is trusted",
+            );
+        }
+        if self.http.admin_listen.as_ref().is_some_and(exposed) && !self.http.insecure {
+            return usage(
+                "the admin listener can be reached by others".into(),
+                "let --admin listen on 127.0.0.1, or pass --insecure-http when the network is trusted",
+            );
+        }
+        if self.http.tls_cert.is_some() != self.http.tls_key.is_some() {
+            return usage(
+                "http.tls_cert and http.tls_key must be set together, and one is missing".into(),
+                "name both PEM files, or none",
+            );
+        }
+        if self.http.tls_cert.is_some() && self.http.admin_listen.is_none() {
+            return usage(
+                "with TLS the admin routes need a listener of their own".into(),
+                "set --admin 127.0.0.1:PORT, and give that address as --node to commands such as status",
+            );
+        }
+        let reachable = |addr: &SocketAddr| addr.port() != 0 && !addr.ip().is_unspecified();
+        if self.cluster.listen.port() == 0 || !self.cluster.advertise.iter().all(reachable) {
+            return usage(
+                "others cannot reach port 0 or an unspecified address".into(),
+                "give --listen and --advertise the port and address that other nodes use",
+            );
+        }
+        let last = |addr: &SocketAddr| addr.port() == u16::MAX;
+        if last(&self.cluster.listen) || self.cluster.advertise.iter().any(last) {
+            return usage(
+                "65535 cannot be the cluster port: the next number is used too".into(),
+                "give --listen and --advertise a lower port",
+            );
+        }
+        if self.cluster.listen.ip().is_unspecified() && self.cluster.advertise.is_empty() {
+            return usage(
+                format!("{} does not say how others reach this node", self.cluster.listen),
+                "add --advertise HOST:PORT with the address other nodes use",
+            );
+        }
+        Ok(())
+    }
+
+    fn check_choices(&self) -> Result<(), Fault> {
+        let usage = |message: String, help: &str| Err(Fault::usage(message, help));
+        match self.engine.kind.as_str() {
+            "embedded" | "openai" | "mock" | "none" => {}
+            kind @ ("vllm" | "sglang") => {
+                return usage(
+                    format!("the engine {kind:?} is not supported by this version"),
+                    "start its server yourself, and use --engine openai --engine-url URL",
+                );
+            }
+            other => {
+                return usage(
+                    format!("unknown engine {other:?}"),
+                    "use --engine embedded, openai, mock or none",
+                );
+            }
+        }
+        self.engine.server()?;
+        if let Err(error) = self.placement.policy.parse::<router::Policy>() {
+            return usage(error.to_string(), "choose one of the policies named above");
+        }
+        let format = self.engine.format.as_str();
+        if let (false, Err(error)) = (format.is_empty(), format.parse::<frontend::Format>()) {
+            return usage(error.to_string(), "leave engine.format empty to detect it");
+        }
+        if !matches!(self.log.format.as_str(), "text" | "json") {
+            return usage(
+                format!("unknown log format {:?}", self.log.format),
+                "use --log-format text or json",
+            );
+        }
+        Ok(())
+    }
+
+    fn check_numbers(&self) -> Result<(), Fault> {
+        let usage = |message: String, help: &str| Err(Fault::usage(message, help));
+        let g = &self.gossip;
+        if !(g.heartbeat_ms > 0 && g.heartbeat_ms < g.suspect_ms && g.suspect_ms < g.dead_ms) {
+            return usage(
+                "gossip times must satisfy 0 < heartbeat_ms < suspect_ms < dead_ms".into(),
+                "leave the [gossip] section out to use the defaults 500, 2000 and 4000",
+            );
+        }
+        let rates = [
+            ("placement.assume_bandwidth_mb_s", self.placement.assume_bandwidth_mb_s),
+            ("placement.assume_prefill_tokens_s", self.placement.assume_prefill_tokens_s),
+            ("transfer.throttle_mb_s", self.transfer.throttle_mb_s),
+        ];
+        for (key, rate) in rates {
+            if !(rate.is_finite() && rate >= 0.0) {
+                return usage(
+                    format!("{key} = {rate} is not a rate"),
+                    "use 0, or a positive number",
+                );
+            }
+        }
+        if !(1..=3600).contains(&self.http.idle_s) {
+            return usage(
+                format!("http.idle_s = {} is not from 1 to 3600", self.http.idle_s),
+                "seconds of silence after which a connection is closed; 60 is the default",
+            );
+        }
+        if self.engine.served_name.len() > 256 {
+            return usage(
+                "engine.served_name has more than 256 bytes".into(),
+                "give the model a shorter name, or none to use its own",
+            );
+        }
+        let bad = |name: &&String| name.is_empty() || name.len() > 256;
+        if let Some(alias) = self.engine.aliases.iter().find(bad) {
+            return usage(
+                format!("engine.aliases: {alias:?} is not a name of 1 to 256 bytes"),
+                "list the other names that clients may ask for the model by",
+            );
+        }
+        if !(1..=720).contains(&self.http.responses_h) {
+            return usage(
+                format!("http.responses_h = {} is not from 1 to 720", self.http.responses_h),
+                "hours that stored responses are kept; 720 is the default",
+            );
+        }
+        if self.http.max_body_mib == 0 || self.node.site.is_empty() {
+            return usage(
+                "http.max_body_mib must be at least 1 and node.site must not be empty".into(),
+                "leave a key out to use its default",
+            );
+        }
+        if !(1..=64).contains(&self.nvme.threads) {
+            return usage(
+                "nvme.threads must be from 1 to 64".into(),
+                "leave the key out to use its default; nvme.mib = 0 turns the tier off",
+            );
+        }
+        if self.engine.threads == 0 || self.engine.max_batch == 0 || self.engine.prefill_chunk == 0
+        {
+            return usage(
+                "engine.threads, engine.max_batch and engine.prefill_chunk must be at least 1"
+                    .into(),
+                "leave a key out to use its default",
+            );
+        }
+        self.engine.mock.check()
+    }
+}
