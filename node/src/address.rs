@@ -110,8 +110,9 @@ pub(crate) fn http_url(text: &str, path: &str) -> Result<Url, String> {
         // Fails only for URLs without a host.
         let _ = url.set_ip_host(connectable(ip));
     }
-    // The base URLs of SDKs end in /v1.
-    let prefix = address.url.path().trim_end_matches('/').trim_end_matches("/v1");
+    // The base URLs of SDKs end in /v1, and a copied one may go on.
+    let written = format!("{}/", address.url.path());
+    let prefix = written.split("/v1/").next().unwrap_or_default().trim_end_matches('/');
     url.set_path(&format!("{prefix}{path}"));
     Ok(url)
 }

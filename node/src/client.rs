@@ -73,7 +73,7 @@ async fn send(
         401 if !admin => "give a valid API key with --api-key-file",
         403 if admin => "use --admin-key-file, or --node 127.0.0.1:PORT on the node's machine",
         404 if path.ends_with("drain") => {
-            "upgrade the node, or check that --node names its listener"
+            "give --node the node's admin listener (--admin) if it has one; release 7366b15 cannot drain"
         }
         404 if admin => CHECK_NODE,
         _ if message.is_none() => CHECK_NODE,
@@ -198,6 +198,9 @@ pub(crate) async fn ticket(args: &ClientArgs) -> Result<(), Fault> {
 
 /// `dynamo-node token`
 pub(crate) async fn token(args: &TokenArgs) -> Result<(), Fault> {
+    if args.out.as_os_str() == "-" {
+        return Err(Fault::usage("a token is secret and is not printed", "give --out a file name"));
+    }
     let body = json!({ "hours": args.hours, "uses": args.uses, "issuer": args.issuer });
     let answer = call(&args.client, "/admin/v1/token", Some(body)).await?;
     write_secret(&args.out, answer["token"].as_str().unwrap_or_default(), false)?;
@@ -265,6 +268,8 @@ pub(crate) async fn explain(args: &ClientArgs, file: &Path, as_json: bool) -> Re
 /// `dynamo-node why-miss`
 pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), Fault> {
     let id = files::unquote(&args.request);
+    let id =
+        ["chatcmpl-", "cmpl-", "msg_"].iter().find_map(|kind| id.strip_prefix(kind)).unwrap_or(id);
     let plain = id.bytes().all(|byte| byte.is_ascii_hexdigit());
     if id.is_empty() || !plain {
         return Err(Fault::usage(

@@ -305,6 +305,7 @@ fn nearest_key(message: &str) -> Option<String> {
     let unknown = names.next()?.to_owned();
     names
         .map(|known| (strsim::jaro_winkler(&unknown, known), known.to_owned()))
+        .filter(|(likeness, _)| *likeness >= 0.8)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, known)| known)
 }
@@ -340,10 +341,12 @@ impl Config {
         self.engine.model = expand_model(&self.engine.model);
     }
 
-    /// The folders that the node would create under a name that begins with `~` or `$`.
+    /// The folders that the node would create under a name with `~` or a variable in it.
     fn unexpanded(&self) -> impl Iterator<Item = (&str, &PathBuf)> {
         let folders = [("node.data_dir", &self.node.data_dir), ("nvme.dir", &self.nvme.dir)];
-        folders.into_iter().filter(|(_, dir)| dir.to_string_lossy().starts_with(['~', '$']))
+        let odd =
+            |dir: &str| dir.starts_with(['~', '$']) || dir.contains("/$") || dir.contains("${");
+        folders.into_iter().filter(move |(_, dir)| odd(&dir.to_string_lossy()))
     }
 
     /// Logs the settings that are valid but probably not what was meant.

@@ -27,6 +27,12 @@ pub(crate) fn expand(path: &Path) -> PathBuf {
             }
             None => None,
         };
+        let value = value.or_else(|| {
+            let (before, rest) = part.to_str()?.split_once("${")?;
+            let (name, after) = rest.split_once('}')?;
+            let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
+            Some([before, &value, after].concat().into())
+        });
         path.push(value.as_deref().filter(|value| !value.is_empty()).unwrap_or(part));
     }
     // Paths compare by component, so this keeps the spelling of one with nothing to expand.
@@ -114,6 +120,20 @@ pub(crate) fn lookalike_hint(text: &str, line: usize) -> &'static str {
             " (the line has curly quotes; use \")"
         }
         _ => "",
+    }
+}
+
+/// A path for a message, unless it is a secret that was given in place of its file.
+pub(crate) fn shown(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let secret = text.starts_with("dn1-")
+        || text.starts_with("sk-")
+        || text.contains("PRIVATE KEY")
+        || text.len() >= 24 && !text.contains(['/', '.']);
+    if secret {
+        "(not shown: it looks like the secret itself, not its file)".into()
+    } else {
+        text.into()
     }
 }
 

@@ -55,6 +55,9 @@ fn read(path: &Path) -> Result<(blake3::Hash, Vec<TenantSpec>), Fault> {
         toml::Deserializer::parse(&text).map_err(|error| wrong(&error, error.message()))?;
     let file: File = serde_path_to_error::deserialize(document)
         .map_err(|error| wrong(error.inner(), describe(&error)))?;
+    if file.tenant.is_empty() {
+        tracing::warn!("{at} has no [[tenant]], so every request is refused");
+    }
     let tenants = file.tenant.into_iter().map(|entry| TenantSpec {
         name: entry.name,
         keys: entry.keys.iter().map(|key| key.trim().to_owned()).collect(),

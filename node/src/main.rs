@@ -43,7 +43,6 @@ mod state;
 mod status;
 mod switchboard;
 
-use clap::Parser;
 use cli::{BenchCommand, Cli, Command, RouteCommand};
 use fault::Fault;
 use std::process::ExitCode;
@@ -56,7 +55,7 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match Cli::read() {
         Ok(cli) => cli,
         Err(error) => match cli::fault(&error) {
             Some(fault) => return fail(&fault),

@@ -40,7 +40,7 @@ pub(crate) fn check_owner_only(path: &Path, what: &str) -> Result<(), Fault> {
             format!("chmod 600 {at}"),
         )),
         Err(error) => Err(Fault::new(
-            format!("cannot read {what} in {at}: {error}"),
+            format!("cannot read {what} in {}: {error}", crate::files::shown(path)),
             "check that the file exists and is readable",
         )),
     }

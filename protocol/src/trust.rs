@@ -69,7 +69,9 @@ impl fmt::Debug for JoinToken {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TokenError {
     /// Not the form `dn1-<hex>`.
-    #[error("this is not a join token (a token begins with dn1- and is one line)")]
+    #[error(
+        "this is not a join token, or only a part of one (a token begins with dn1- and is one line)"
+    )]
     Malformed,
     /// The check value does not match.
     #[error("the join token is damaged or incomplete: copy the whole line again")]

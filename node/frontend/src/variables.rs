@@ -77,6 +77,7 @@ impl Requested {
 }
 
 fn rank(level: &str) -> Option<usize> {
+    let level = if ["off", "disabled", NO_THINK].contains(&level) { "none" } else { level };
     LEVELS.iter().position(|known| known.eq_ignore_ascii_case(level))
 }
 

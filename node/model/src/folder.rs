@@ -52,6 +52,13 @@ impl Folder {
         // Template files take precedence over templates in JSON files.
         let path = folder.join("chat_template.jinja");
         if let Some(default) = text(&path)? {
+            // Any text is a valid template: an empty file, a Git LFS pointer, a web page.
+            if !default.contains("messages") {
+                return Err(ModelError::damaged(
+                    &path,
+                    "it is no chat template: it uses no messages",
+                ));
+            }
             templates = Sources { path, default: Some(default), tool_use: None };
         }
         let tool_use = text(&folder.join("additional_chat_templates/tool_use.jinja"))?;
@@ -72,11 +79,18 @@ pub(crate) fn not_a_model(path: &Path, looked_for: impl Into<String>) -> ModelEr
     ModelError::NotAModel { path: path.to_owned(), looked_for: looked_for.into() }
 }
 
+/// Whether it is one of the files that macOS puts beside those that it copies.
+pub(crate) fn is_apple_double(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"._"))
+}
+
 /// A whole text file, unless it is absent.
 fn read(path: &Path, most: u64) -> Result<Option<Vec<u8>>, ModelError> {
     let file = match fs::File::open(path) {
         Ok(file) => file,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound && !path.is_symlink() => {
+            return Ok(None);
+        }
         Err(e) => return Err(ModelError::read(path, e)),
     };
     let mut bytes = Vec::new();
@@ -134,7 +148,7 @@ pub(crate) fn weight_files(folder: &Path) -> Result<Vec<PathBuf>, ModelError> {
     let mut files = Vec::new();
     for entry in entries {
         let path = entry.map_err(|e| ModelError::read(folder, e))?.path();
-        if path.extension().is_some_and(|ext| ext == "safetensors") {
+        if path.extension().is_some_and(|ext| ext == "safetensors") && !is_apple_double(&path) {
             files.push(path);
         }
     }

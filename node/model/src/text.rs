@@ -2,7 +2,7 @@
 
 use crate::ModelError;
 use crate::fields::Fields;
-use crate::folder::{Folder, not_a_model};
+use crate::folder::{Folder, is_apple_double, not_a_model};
 use crate::gguf::split::{self, SplitName};
 use crate::gguf::{Header, Value};
 use crate::grammar::Grammars;
@@ -210,7 +210,9 @@ fn lone_gguf(folder: &Path) -> Result<Option<PathBuf>, ModelError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).map_err(|e| ModelError::read(folder, e))? {
         let path = entry.map_err(|e| ModelError::read(folder, e))?.path();
-        if path.extension().is_some_and(|ext| ext.eq_ignore_ascii_case("gguf")) {
+        if path.extension().is_some_and(|ext| ext.eq_ignore_ascii_case("gguf"))
+            && !is_apple_double(&path)
+        {
             found.push(path);
         }
     }

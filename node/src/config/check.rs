@@ -12,9 +12,38 @@ impl Config {
                 "write the full path; only ~/ and variables that are set are expanded",
             ));
         }
+        let paths = [
+            ("node.data_dir", Some(&self.node.data_dir)),
+            ("http.keys", self.http.keys.as_ref()),
+            ("http.tls_cert", self.http.tls_cert.as_ref()),
+            ("http.tls_key", self.http.tls_key.as_ref()),
+        ];
+        let is_empty = |path: &std::path::PathBuf| path.as_os_str().is_empty();
+        if let Some((key, _)) = paths.into_iter().find(|(_, path)| path.is_some_and(is_empty)) {
+            return Err(Fault::usage(
+                format!("{key} is empty"),
+                "give a path, or leave the key out",
+            ));
+        }
+        self.check_ports()?;
         self.check_addresses()?;
         self.check_choices()?;
         self.check_numbers()
+    }
+
+    fn check_ports(&self) -> Result<(), Fault> {
+        let (http, cluster) = (&self.http, self.cluster.listen);
+        let next = SocketAddr::new(cluster.ip(), cluster.port().wrapping_add(1));
+        let mut all =
+            vec![("--http", http.listen), ("--listen", cluster), ("the port after --listen", next)];
+        all.extend(http.admin_listen.map(|admin| ("--admin", admin)));
+        while let Some((name, address)) = all.pop() {
+            if let Some((other, _)) = all.iter().find(|(_, of)| *of == address && of.port() != 0) {
+                let message = format!("{other} and {name} are both {address}");
+                return Err(Fault::usage(message, "give each listener a port of its own"));
+            }
+        }
+        Ok(())
     }
 
     fn check_addresses(&self) -> Result<(), Fault> {

@@ -22,6 +22,9 @@ impl TryFrom<String> for HostPattern {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
+        if text.rsplit_once('/').is_some_and(|(_, bits)| bits.trim().parse::<u8>().is_ok()) {
+            return Err(format!("{text:?} is a range; list the hosts that clients put into URLs"));
+        }
         Address::parse(&text).ok().as_ref().and_then(Self::of).ok_or_else(|| {
             format!("{text:?} is not a host such as llm.example.com, *.example.com or *")
         })

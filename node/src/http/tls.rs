@@ -87,7 +87,14 @@ fn read(chain: &Path, key: &Path) -> Result<(blake3::Hash, CertifiedKey), Fault>
     let wrong = |path: &Path, why: String| Fault::new(format!("{}: {why}", path.display()), HELP);
     let mut hash = blake3::Hasher::new();
     let mut certificates = Vec::new();
-    let pem = |path| read_pem(path).map_err(|error| wrong(path, error.to_string()));
+    let pem = |path| {
+        read_pem(path).map_err(|error| match error.kind() {
+            std::io::ErrorKind::InvalidData => {
+                wrong(path, "it is not PEM text; convert DER or PKCS #12 with openssl".into())
+            }
+            _ => wrong(path, error.to_string()),
+        })
+    };
     for certificate in CertificateDer::pem_slice_iter(&pem(chain)?) {
         let certificate = certificate.map_err(|error| wrong(chain, error.to_string()))?;
         hash.update(&certificate);
@@ -103,7 +110,13 @@ fn read(chain: &Path, key: &Path) -> Result<(blake3::Hash, CertifiedKey), Fault>
     hash.update(secret.secret_der());
     let provider: CryptoProvider = ring::default_provider();
     let certified = CertifiedKey::from_der(certificates, secret, &provider).map_err(|error| {
-        wrong(key, format!("the key does not match {}: {error}", chain.display()))
+        let why = match error {
+            rustls::Error::InconsistentKeys(_) => {
+                format!("the key does not match {}", chain.display())
+            }
+            _ => "the key must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519".to_owned(),
+        };
+        wrong(key, format!("{why}: {error}"))
     })?;
     Ok((hash.finalize(), certified))
 }

@@ -76,7 +76,10 @@ pub(super) fn token(args: &JoinArgs) -> Result<JoinToken, Fault> {
         "copy DATA_DIR/join-token from a member to this machine and pass it with --token-file";
     let text = match (&args.token_file, std::env::var("DYNAMO_JOIN_TOKEN")) {
         (Some(file), _) => read_text(file).map_err(|error| {
-            Fault::usage(format!("cannot read the token file {}: {error}", file.display()), help)
+            Fault::usage(
+                format!("cannot read the token file {}: {error}", crate::files::shown(file)),
+                help,
+            )
         })?,
         (None, Ok(text)) => text,
         (None, Err(_)) if std::io::stdin().is_terminal() => {

@@ -101,3 +101,41 @@ async fn addresses_are_names_ports_or_urls() {
     bench.spawn(&join(&format!("http://localhost:{cluster}/"), 1)).ready().await;
     bench.spawn(&join(&format!("/dns4/localhost/tcp/{cluster}"), 2)).ready().await;
 }
+
+#[test]
+fn slips_name_their_cause_and_show_no_secret() {
+    let bench = Bench::new();
+    let start = "start --engine mock --config c.toml";
+    for (config, arguments, words) in [
+        ("node.data_dir = ''", start.to_owned(), "node.data_dir is empty"),
+        ("node.data_dir = 'x/$NO_SUCH_VARIABLE/y'", start.to_owned(), "cannot expand"),
+        ("http.tls_cert = ''", start.to_owned(), "http.tls_cert is empty"),
+        (
+            "http.keys = 'sk-hunter2'",
+            format!("{start} --data-dir d {}", crate::command::free_ports()),
+            "the secret itself",
+        ),
+        ("kv_tokens = 1", start.to_owned(), "help: `dynamo-node config`"),
+        ("", format!("{start} --http 7601 --listen 7600"), "are both 127.0.0.1:7601"),
+        ("", format!("{start} --allow-host 10.0.0.0/8"), "is a range"),
+        ("", "join 127.0.0.1:1 --data-dir d --token-file dn1-hunter2".into(), "the secret itself"),
+        ("", "token --out -".into(), "is not printed"),
+    ] {
+        bench.file("c.toml", config);
+        let ended = bench.run(&arguments);
+        assert!(ended.stderr.contains(words) && !ended.stderr.contains("hunter2"), "{ended:?}");
+    }
+}
+
+#[tokio::test]
+async fn empty_variables_are_not_set_and_others_are_expanded_within_a_name() {
+    let bench = Bench::new();
+    let line =
+        format!("start --engine mock --data-dir d-${{WHO}} {}", crate::command::free_ports());
+    let empty = ["DYNAMO_CONFIG", "DYNAMO_ADMIN", "DYNAMO_ALLOW_HOST", "DYNAMO_SITE"]
+        .map(|name| (name, ""));
+    let variables = [&empty[..], &[("WHO", "me")]].concat();
+    let _node =
+        bench.spawn_with(&line.split_whitespace().collect::<Vec<_>>(), &variables).ready().await;
+    assert!(bench.path("d-me/node.key").exists());
+}

@@ -58,6 +58,8 @@ struct ChatMessage {
     content: Option<Content>,
     refusal: Option<String>,
     tool_calls: Option<Vec<ChatCall>>,
+    /// The older form of one call.
+    function_call: Lenient<ChatFunction>,
     tool_call_id: Option<String>,
     reasoning_content: Option<String>,
     /// Another name of `reasoning_content`; some clients put other things here.
@@ -136,6 +138,12 @@ struct ResponseFormat {
     json_schema: Option<Described>,
 }
 
+/// The effort in OpenRouter's `reasoning` object.
+fn effort_of(reasoning: &Value) -> Option<String> {
+    let switched = || Some(if reasoning["enabled"].as_bool()? { "medium" } else { "none" });
+    reasoning["effort"].as_str().or_else(switched).map(str::to_owned)
+}
+
 /// Reads a request body.
 pub(crate) fn read(body: &[u8], volatile: &VolatileLines) -> Result<Ask, ApiError> {
     read_on(body, &mut History::default(), volatile)
@@ -207,10 +215,7 @@ pub(crate) fn read_on(
         omitted: history.omitted.clone(),
         controls: controls.clamped(),
         template: variables::Requested::openai(
-            request
-                .reasoning_effort
-                .0
-                .or_else(|| Some(request.reasoning?["effort"].as_str()?.into())),
+            request.reasoning_effort.0.or_else(|| effort_of(&request.reasoning?)),
             request.chat_template_kwargs.0,
         ),
         tool_choice,
@@ -277,7 +282,11 @@ fn read_message(
             });
             pairs.turn();
             let mut calls = Vec::new();
-            for (i, call) in message.tool_calls.unwrap_or_default().into_iter().enumerate() {
+            let older =
+                message.function_call.0.map(|function| vec![ChatCall { id: None, function }]);
+            for (i, call) in
+                message.tool_calls.or(older).unwrap_or_default().into_iter().enumerate()
+            {
                 let ChatFunction { name, arguments } = call.function;
                 pairs.call(call.id.as_deref(), &name, &format!("{at}.tool_calls[{i}].id"))?;
                 calls.push(ask::tool_call(name, arguments.unwrap_or_default()));

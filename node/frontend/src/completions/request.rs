@@ -49,8 +49,9 @@ struct StreamOptions {
 pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
     let request: CompletionRequest = json::parse(body)?;
     let refuse = |at: &str, why: &str| Err(ApiError::field(at, why));
-    if request.n.is_some_and(|n| n != 1) || request.best_of.is_some_and(|n| n != 1) {
-        return refuse("n", "only one choice is supported: n and best_of must be 1");
+    let choices = [("n", request.n), ("best_of", request.best_of)];
+    if let Some((at, _)) = choices.into_iter().find(|(_, n)| n.is_some_and(|n| n != 1)) {
+        return refuse(at, "only one choice is supported: n and best_of must be 1");
     }
     if request.echo == Some(true) {
         return refuse("echo", "echoing the prompt is not supported");

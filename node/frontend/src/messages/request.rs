@@ -37,6 +37,7 @@ struct MessagesRequest {
     thinking: Option<Value>,
     chat_template_kwargs: Lenient<Map<String, Value>>,
     cache_control: Option<CacheControl>,
+    cache_salt: Lenient<String>,
     nvext: Option<Map<String, Value>>,
 }
 
@@ -152,6 +153,7 @@ pub(crate) fn read_on(
         pins: history.pins,
         ..Ask::default()
     };
+    ask.nvext.cache_salt = ask.nvext.cache_salt.take().or(request.cache_salt.0);
     tools.toolbox.equip(&mut ask);
     volatile.strip_opening(&mut ask);
     Ok(ask)

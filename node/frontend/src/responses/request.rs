@@ -258,8 +258,9 @@ fn repeated_format(mut format: Value) -> Value {
     if format["type"] == "json_schema"
         && let Some(format) = format.as_object_mut()
     {
-        let filled =
-            [("name", "answer".into()), ("description", "".into()), ("strict", false.into())];
+        // The model is not shown the description.
+        format.insert("description".into(), "".into());
+        let filled = [("name", "answer".into()), ("strict", false.into())];
         for (key, default) in filled {
             if format.get(key).is_none_or(Value::is_null) {
                 format.insert(key.into(), default);

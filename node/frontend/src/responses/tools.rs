@@ -277,6 +277,9 @@ impl Tools {
 pub(super) fn repeated(mut tools: Vec<Value>) -> Vec<Value> {
     tools.retain(is_offered);
     for tool in &mut tools {
+        if let Some(tool) = tool.as_object_mut() {
+            tool.retain(|field, _| !["output_schema", "allowed_callers"].contains(&field.as_str()));
+        }
         // Grammars are not enforced.
         if let Some(format) = tool.get_mut("format") {
             *format = json!({ "type": "text" });

@@ -155,7 +155,7 @@ async fn wrong_completions_requests() {
 400 | prompt: expected strings or token ids | {"prompt": [{}]}
 400 | prompt: expected a string | {"prompt": {}}
 400 | prompt: token 4000000000 is not in | {"prompt": [1, 4000000000]}
-400 | n: only one choice | {"prompt": "x", "best_of": 2}
+400 | best_of: only one choice | {"prompt": "x", "best_of": 2}
 400 | echo: | {"prompt": "x", "echo": true}
 400 | logprobs: | {"prompt": "x", "logprobs": "1"}
 400 | suffix: | {"prompt": "x", "suffix": "y"}

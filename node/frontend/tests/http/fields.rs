@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 const DIALECTS: [(char, &str); 4] =
     [('c', CHAT), ('t', COMPLETIONS), ('r', RESPONSES), ('m', MESSAGES)];
 /// A response object repeats these as the client's own data, not as settings.
-const LABELS: [&str; 4] = ["metadata", "safety_identifier", "prompt_cache_key", "tools"];
+const LABELS: [&str; 3] = ["metadata", "safety_identifier", "prompt_cache_key"];
 
 /// A dialect's lines of `fields.txt`: the field and its value.
 fn samples(dialect: char) -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -63,6 +63,8 @@ async fn observe(path: &str, body: &Value) -> (Effect, Value) {
     let mut echo = response_body(&reply.text);
     let answer = json!([echo["output"].take(), echo["model"].take()]);
     LABELS.iter().chain(&["completed_at"]).for_each(|label| echo[label] = Value::Null);
+    // What stands in for a grammar.
+    echo["tools"].get_mut(0).and_then(Value::as_object_mut).map(|tool| tool.remove("format"));
     ((prompt, answer, stored), echo)
 }
 
@@ -89,6 +91,30 @@ async fn every_field_acts_or_is_refused_or_is_documented() {
     }
     assert_eq!(inert, documented());
     assert_eq!(&inert & &acting, BTreeSet::from(["store"]), "fields that depend on the dialect");
+}
+
+#[tokio::test]
+async fn other_spellings_act_like_the_usual_ones() {
+    let call = json!({"name": "w", "arguments": "{}"});
+    let history = |calls: Value| {
+        let user = json!({"role": "user", "content": "Hi"});
+        let result = json!({"role": "function", "name": "w", "content": "ok"});
+        json!({"messages": [user, crate::node::with(&json!({"role": "assistant"}), calls), result]})
+    };
+    let off = json!({"reasoning_effort": "none"});
+    for (path, usual, other) in [
+        (MESSAGES, json!({"nvext": {"cache_salt": "a"}}), json!({"cache_salt": "a"})),
+        (CHAT, off.clone(), json!({"reasoning_effort": "off"})),
+        (CHAT, off, json!({"reasoning": {"enabled": false}})),
+        (
+            CHAT,
+            history(json!({"tool_calls": [{"function": call}]})),
+            history(json!({"function_call": call})),
+        ),
+    ] {
+        let prompt = async |fields| observe(path, &hello(path, fields)).await.0.0;
+        assert_eq!(prompt(usual).await, prompt(other.clone()).await, "{other}");
+    }
 }
 
 fn properties<'a>(spec: &'a Value, schema: &'a Value) -> BTreeMap<&'a String, &'a Value> {

@@ -169,6 +169,29 @@ fn missing_files_are_named() {
 }
 
 #[test]
+fn a_template_file_that_is_no_template_is_named() {
+    let folder = copy();
+    let file = folder.path().join("chat_template.jinja");
+    for text in ["", "version https://git-lfs.github.com/spec/v1\nsize 12", "<html>Sign in</html>"]
+    {
+        std::fs::write(&file, text).unwrap();
+        assert!(error(folder.path()).to_string().contains("chat_template.jinja"), "{text}");
+    }
+    std::fs::remove_file(&file).unwrap();
+    std::os::unix::fs::symlink("gone", &file).unwrap();
+    assert!(error(folder.path()).to_string().contains("chat_template.jinja"));
+}
+
+#[test]
+fn files_that_macos_adds_are_ignored() {
+    let folder = copy();
+    let at = |name: &str| folder.path().join(name);
+    std::fs::rename(at("model.safetensors"), at("w.safetensors")).unwrap();
+    std::fs::write(at("._w.safetensors"), [0, 5, 22, 7]).unwrap();
+    Model::open(folder.path()).unwrap();
+}
+
+#[test]
 fn truncated_files_are_damage() {
     for (name, keep) in [("model.safetensors", 0.9), ("config.json", 0.5), ("tokenizer.json", 0.5)]
     {
@@ -231,7 +254,7 @@ fn templates_and_ends_from_the_old_files() {
         add_generation_prompt: true,
     };
     assert_eq!(model.template().render(&request).unwrap(), "<|im_start|><|im_end|>");
-    std::fs::write(folder.path().join("chat_template.jinja"), "{% for %}").unwrap();
+    std::fs::write(folder.path().join("chat_template.jinja"), "{% for messages %}").unwrap();
     let message = error(folder.path()).to_string();
     assert!(message.contains("chat_template.jinja"), "{message}");
 }
@@ -263,7 +286,7 @@ fn the_routing_namespace_sees_what_matters() {
     let folder = copy();
     assert_eq!(Model::open(folder.path()).unwrap().routing(), before);
     let template = folder.path().join("chat_template.jinja");
-    std::fs::write(&template, "other").unwrap();
+    std::fs::write(&template, "{{ messages }}").unwrap();
     let other = Model::open(folder.path()).unwrap().routing();
     assert!(other.tokenizer != before.tokenizer && other.weights == before.weights);
     let folder = copy();
@@ -280,7 +303,7 @@ fn the_routing_namespace_sees_what_matters() {
 fn the_date_reaches_the_template() {
     let folder = copy();
     let template = folder.path().join("chat_template.jinja");
-    std::fs::write(&template, "{{ strftime_now('%F') }}").unwrap();
+    std::fs::write(&template, "{# messages #}{{ strftime_now('%F') }}").unwrap();
     let today = Some(crate::Date { year: 2026, month: 2, day: 3 });
     let model = Model::open_with(folder.path(), &OpenOptions { today }).unwrap();
     let messages = [json!({"role": "user", "content": "x"})];
@@ -292,7 +315,7 @@ fn the_date_reaches_the_template() {
     };
     assert_eq!(model.template().render(&request).unwrap(), "2026-02-03");
     let own = "{% if strftime_now is defined %}{{ strftime_now('%F') }}{% else %}a day{% endif %}";
-    std::fs::write(&template, own).unwrap();
+    std::fs::write(&template, format!("{{# messages #}}{own}")).unwrap();
     let model = Model::open_with(folder.path(), &OpenOptions { today }).unwrap();
     assert_eq!(model.template().render(&request).unwrap(), "a day", "the same every day");
 }

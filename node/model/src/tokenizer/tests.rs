@@ -373,3 +373,19 @@ fn a_long_text_in_pieces_has_the_tokens_of_the_whole() {
     assert!(most(&"x".repeat(LONG)) < LONG / 4, "bytes are cut anywhere");
     assert!(fixture.inner.pieces.of(&"one\ntwo\n".repeat(LONG / 8)).count() > 4, "or at lines");
 }
+
+proptest! {
+    #[test]
+    fn streamed_text_comes_back_from_its_matched_tokens(text in "(\\PC|e\u{301}| the|\\n){0,40}", id in 0..300u32) {
+        static MATCHER: LazyLock<super::Matcher> = LazyLock::new(|| super::Matcher::new(&TINY).unwrap());
+        prop_assert_eq!(TINY.decode(&MATCHER.tokens(&text)), text);
+        if let Ok(piece) = String::from_utf8(TINY.bytes(Token(id)).unwrap()) && !piece.is_empty() {
+            prop_assert_eq!(MATCHER.tokens(&piece), [Token(id)]);
+        }
+    }
+
+    #[test]
+    fn the_source_of_a_prompt_has_its_special_tokens(text in "([ -~]|ß|<\\|im_start\\|>){0,40}") {
+        prop_assert_eq!(TINY.source(&TINY.encode(&text, false)), text);
+    }
+}

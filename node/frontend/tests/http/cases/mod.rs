@@ -233,7 +233,11 @@ const ELSEWHERE: [(&str, &str, &str); 13] = [
     ("d1", "tests/http/disconnect.rs", "closing_the_connection_cancels"),
     ("d1", "../../tests/tests/suite/gone_clients.rs", "the_engine_stops_within_a_second"),
     ("d2", "tests/http/streams.rs", "silence_is_filled_with_data"),
-    ("d4", "../../tests/tests/suite/deaths.rs", "in_the_middle_of_a_stream_the_client_is_told"),
+    (
+        "d4",
+        "../../tests/tests/suite/deaths.rs",
+        "the_client_of_a_stream_that_is_bound_to_the_dead_node_is_told",
+    ),
     ("d6", "tests/http/streams.rs", "silence_is_filled_with_data"),
     (
         "d6",

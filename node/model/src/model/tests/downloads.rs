@@ -25,7 +25,7 @@ fn the_tool_use_template_serves_requests_with_tools() {
     let folder = copy();
     let open = || Model::open(folder.path()).unwrap();
     let default = folder.path().join("chat_template.jinja");
-    fs::write(&default, "plain\n").unwrap();
+    fs::write(&default, "{# messages #}plain\n").unwrap();
     let routing = open().routing();
     let check = || {
         let model = open();
@@ -42,8 +42,8 @@ fn the_tool_use_template_serves_requests_with_tools() {
     fs::remove_dir_all(more).unwrap();
     fs::remove_file(default).unwrap();
     for named in [
-        json!({"default": "plain\n", "tool_use": TOOL_USE}),
-        json!([{"name": "default", "template": "plain\n"}, {"name": "tool_use", "template": TOOL_USE}]),
+        json!({"default": "{# messages #}plain\n", "tool_use": TOOL_USE}),
+        json!([{"name": "default", "template": "{# messages #}plain\n"}, {"name": "tool_use", "template": TOOL_USE}]),
     ] {
         edit(folder.path(), "tokenizer_config.json", |config| config["chat_template"] = named);
         check();
@@ -95,7 +95,8 @@ fn with_boms(text: &str) -> [Vec<u8>; 3] {
 fn byte_order_marks_and_line_ends_change_nothing() {
     for (encoding, line_end) in [(0, "\n"), (0, "\r\n"), (1, "\r\n"), (2, "\r")] {
         let folder = copy();
-        fs::write(folder.path().join("chat_template.jinja"), "a\n{{ 'b\nc' }}\n").unwrap();
+        fs::write(folder.path().join("chat_template.jinja"), "{# messages #}a\n{{ 'b\nc' }}\n")
+            .unwrap();
         let plain = Model::open(folder.path()).unwrap();
         for entry in fs::read_dir(folder.path()).unwrap().flatten() {
             if let Ok(text) = fs::read_to_string(entry.path()) {
