@@ -69,6 +69,7 @@ provided() {
     libclang-dev) find_libclang ;;
     ca-certificates) [ -s "${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}" ] || [ -s /etc/pki/tls/cert.pem ] || [ -s /etc/ssl/ca-bundle.pem ] ;;
     python3-venv) python3 -c 'import ensurepip, venv' ;;
+    libnuma1) python3 -c 'import ctypes; ctypes.CDLL("libnuma.so.1")' ;;
     dpkg-dev) have dpkg-shlibdeps ;;
     systemd-container) have systemd-nspawn ;;
     *) have "$1" ;;

@@ -5,7 +5,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create
 use std::fmt;
 use std::io;
 use std::ops::{Deref, DerefMut};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,8 +44,7 @@ pub enum PoolError {
 pub struct Pool {
     /// Address of the region; mapped until drop.
     map: MmapRaw,
-    /// Keeps the memory's descriptor, through which local engines will map it.
-    _memory: OwnedFd,
+    memory: OwnedFd,
     slot_bytes: usize,
     stride: usize,
     states: Box<[AtomicU64]>,
@@ -95,7 +94,7 @@ impl Pool {
         fcntl_add_seals(&memory, SealFlags::SHRINK | SealFlags::GROW)?;
         let map = MmapOptions::new().len(total).map_raw(&memory)?;
         let states = (0..slots).map(|_| AtomicU64::new(State::new(0, 0).0)).collect();
-        Ok(Arc::new(Self { map, _memory: memory, slot_bytes, stride, states }))
+        Ok(Arc::new(Self { map, memory, slot_bytes, stride, states }))
     }
 
     /// Bytes of memory that one slot of `slot_bytes` takes: rounded up to whole pages.
@@ -106,6 +105,15 @@ impl Pool {
     /// Usable bytes of each slot.
     pub fn slot_bytes(&self) -> usize {
         self.slot_bytes
+    }
+
+    /// A descriptor through which another process can map the slots. The pool cannot check that
+    /// process's access: tell it only of slots that nobody else writes meanwhile.
+    pub fn share(&self, writable: bool) -> io::Result<OwnedFd> {
+        if writable {
+            return self.memory.try_clone();
+        }
+        Ok(std::fs::File::open(format!("/proc/self/fd/{}", self.memory.as_raw_fd()))?.into())
     }
 
     /// Number of slots.

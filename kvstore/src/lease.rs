@@ -70,6 +70,8 @@ pub(crate) struct Lease {
     pub(crate) waiting: Vec<BlockKey>,
     /// Fetches it waits for.
     pub(crate) fetches: Vec<OpId>,
+    /// DRAM slots that a guest may read.
+    pub(crate) lent: Vec<SlotId>,
     pub(crate) engine_tokens: u32,
     pub(crate) dram_tokens: u32,
     pub(crate) nvme_tokens: u32,
@@ -100,6 +102,7 @@ impl Lease {
             inbound: Vec::new(),
             waiting: Vec::new(),
             fetches: Vec::new(),
+            lent: Vec::new(),
             engine_tokens,
             dram_tokens: 0,
             nvme_tokens: 0,
@@ -180,6 +183,7 @@ impl Store {
     /// Ends a lease: shared and named slots stay as cache, private ones are freed, those that an
     /// operation touches drain.
     pub(crate) fn release(&mut self, id: LeaseId, out: &mut Vec<Out>) {
+        self.end_loan(id);
         let Some(lease) = self.leases.remove(&id) else {
             // Or it had none yet, and waited for another's prefill.
             self.counters.stale += u64::from(!self.flights.leave(id));

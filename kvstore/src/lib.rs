@@ -31,6 +31,7 @@ mod reads;
 mod retain;
 mod stats;
 mod store;
+mod stores;
 mod tier;
 
 pub use buggify::Buggify;
@@ -39,3 +40,4 @@ pub use messages::{In, Out, Prefetch, PrefetchId, Prepare};
 pub use pool::SlotCounts;
 pub use stats::{Counters, Stats, TierStats};
 pub use store::Store;
+pub use stores::Stores;

@@ -1,6 +1,6 @@
 //! The words of the door: what can happen to the store, and what it wants done.
 
-use protocol::block::BlockKey;
+use protocol::block::{BlockKey, StorageId};
 use protocol::disk::{DiskEvent, DiskOp};
 use protocol::event::BlockEvent;
 use protocol::hash::{PrefixHash, RoutingKey};
@@ -68,14 +68,6 @@ pub enum In {
     Engine(EngineId, EngineEvent),
     /// An engine runs again after it died, with an empty pool.
     EngineUp(EngineId),
-    /// An engine that manages its own KV cache has computed a prompt. It is taken to hold the
-    /// blocks until later prompts have filled its pool.
-    Computed {
-        /// Which.
-        engine: EngineId,
-        /// Names of all full granules of the prompt.
-        prefix: Arc<Vec<PrefixHash>>,
-    },
     /// One block of a fetch is decided: its slot will not be written any more.
     Fetched {
         /// The fetch.
@@ -111,9 +103,9 @@ pub enum In {
     Prefetch(Prefetch),
     /// Bring up no more for this prefetch.
     PrefetchEnd(PrefetchId),
-    /// The NVMe tier's word. Until its first `Found`, and from `Quarantined` to the next, nothing
-    /// is written to disk.
-    Disk(DiskEvent),
+    /// From the NVMe tier of this namespace. Until its first `Found`, and from `Quarantined` to the
+    /// next, nothing is written to disk.
+    Disk(StorageId, DiskEvent),
     /// A session will send no more: its claims end, the blocks stay.
     SessionFinal {
         /// Whose session.

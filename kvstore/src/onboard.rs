@@ -16,11 +16,11 @@ use protocol::time::Time;
 use protocol::wire::blocks::BLOCKS_MAX;
 
 /// What a request needs of an engine, in blocks.
-struct Shape {
+pub(crate) struct Shape {
     /// Names of the prompt's full blocks.
-    names: Vec<PrefixHash>,
+    pub(crate) names: Vec<PrefixHash>,
     /// Most blocks that can be reused: at least one prompt token is always computed.
-    usable: usize,
+    pub(crate) usable: usize,
     /// Slots leased now.
     first: u32,
     /// Slots it can ever need.
@@ -86,6 +86,10 @@ impl Store {
         let state = self.engines.get_mut(&prepare.engine).filter(|state| state.alive);
         let state = state.ok_or(Refusal::Gone)?;
         let shape = Shape::of(prepare, state, self.decode_batch)?;
+        if state.spec.owns_kv {
+            self.lend_to_guest(now, prepare, &shape, out);
+            return Ok(());
+        }
         let ready = lease_run(state, &shape);
         let Some(fresh) = lease_fresh(state, &shape, ready.len(), out) else {
             ready.iter().rev().for_each(|slot| state.tier.unlease(*slot));
@@ -119,7 +123,7 @@ impl Store {
     }
 
     /// The prompt's blocks that are here are used again: their claims are renewed.
-    fn renew_claims(
+    pub(crate) fn renew_claims(
         &mut self,
         now: Time,
         id: LeaseId,
@@ -165,7 +169,7 @@ impl Store {
 
     /// Finds the blocks after the ready ones: in DRAM, on their way into it, with peers where the
     /// plan says so, else on NVMe. Ends at the first that nobody has.
-    fn onboard(
+    pub(crate) fn onboard(
         &mut self,
         now: Time,
         prepare: &Prepare,

@@ -52,6 +52,11 @@ pub(crate) struct Ops {
 }
 
 impl Ops {
+    /// No operations; their ids begin after `last`.
+    pub(crate) fn after(last: u64) -> Self {
+        Self { last, ..Self::default() }
+    }
+
     /// The id of the next operation.
     pub(crate) fn next(&mut self) -> OpId {
         self.last += 1;

@@ -14,7 +14,7 @@ use crate::retain::Owner;
 use crate::stats::{Counters, Stats};
 use crate::tier::Tier;
 use protocol::block::{BlockKey, StorageId, Tier as Name};
-use protocol::event::{BlockEvent, EngineLoad};
+use protocol::event::{BlockEvent, EngineLoad, INDEX_GRANULE};
 use protocol::hash::{GRANULE, PrefixHash};
 use protocol::id::{EngineId, Incarnation};
 use protocol::machine::Machine;
@@ -89,9 +89,12 @@ impl Store {
         config.check()?;
         let mut engines = BTreeMap::new();
         for spec in config.engines {
+            let granules = u64::from(spec.slots) * u64::from(spec.storage.block_tokens)
+                / u64::from(INDEX_GRANULE);
+            let slots = if spec.owns_kv { granules as u32 } else { spec.slots };
             let state = EngineState {
                 storage: spec.storage.id(),
-                tier: Tier::new(Name::Engine(spec.engine), spec.slots),
+                tier: Tier::new(Name::Engine(spec.engine), slots),
                 leases: BTreeSet::new(),
                 alive: true,
                 uses_dram: spec.storage.block_bytes == config.dram_slot_bytes,
@@ -184,6 +187,7 @@ impl Store {
                 }
             }
             EngineEvent::Died(_) => self.engine_died(id, out),
+            EngineEvent::Guest(event) => self.guest_event(now, id, event, out),
         }
     }
 
@@ -216,7 +220,6 @@ impl Machine for Store {
             In::Submitted(lease) => self.submitted(lease, outbox),
             In::Engine(engine, event) => self.engine_event(now, engine, event, outbox),
             In::EngineUp(engine) => self.engine_up(engine),
-            In::Computed { engine, prefix } => self.computed(engine, &prefix, outbox),
             In::Fetched { op, index, result } => self.fetched(op, index, result, outbox),
             In::FetchEnded { op } => self.fetch_ended(op, outbox),
             In::Released(lease) => self.release(lease, outbox),
@@ -226,7 +229,7 @@ impl Machine for Store {
             In::ReadDone(read) => self.read_done(read, outbox),
             In::Prefetch(Prefetch { id, keys, within }) => self.prefetch(now, id, keys, within),
             In::PrefetchEnd(id) => self.end_prefetch(id),
-            In::Disk(event) => self.disk_event(now, event, outbox),
+            In::Disk(_, event) => self.disk_event(now, event, outbox),
             In::SessionFinal { tenant, session } => {
                 let owner = Owner { tenant, session: Some(session) };
                 self.session_final(now, &owner, outbox);

@@ -12,12 +12,12 @@ pub(crate) use learn::run;
 use bytes::Bytes;
 use forms::Forms;
 use frontend::{Format, ServedModel};
-use model::{ModelText, Processor};
+use model::Processor;
 use protocol::block::StorageId;
 use protocol::card::{BlobDigest, ModelCard};
 use protocol::event::{EngineReport, MemberState, MemberView};
 use protocol::hash::RoutingNamespace;
-use protocol::id::NodeId;
+use protocol::id::{EngineId, NodeId};
 use router::listing;
 use shelf::Shelf;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,8 +75,9 @@ impl Ready {
     }
 }
 
-/// The model of this node's own engine.
+/// A model of one of this node's engines.
 pub(crate) struct Own {
+    engine: EngineId,
     ready: Ready,
     /// Longest prompt plus answer in tokens.
     context: u32,
@@ -86,17 +87,17 @@ pub(crate) struct Own {
 }
 
 impl Own {
-    /// `model`, served under `name` and `aliases` since `created` (Unix seconds).
+    /// What `card` describes, with the bytes of its tokenizer, served since `created` (Unix seconds).
     pub(crate) fn new(
-        model: &ModelText,
-        (name, aliases): (&str, &[String]),
-        format: Format,
+        engine: EngineId,
+        (card, tokenizer): (ModelCard, Arc<[u8]>),
+        processor: Arc<Processor>,
         context: u32,
         created: u64,
     ) -> Self {
-        let (card, tokenizer) = model.card(name, aliases, format.name());
-        let ready = Ready::new(&card, model.processor().clone(), created);
-        let mut own = Self { ready, context, card: BlobDigest([0; 32]), blobs: BTreeMap::new() };
+        let ready = Ready::new(&card, processor, created);
+        let mut own =
+            Self { engine, ready, context, card: BlobDigest([0; 32]), blobs: BTreeMap::new() };
         match card.encode() {
             None => tracing::warn!("the chat template is too large to send to other nodes"),
             Some(bytes) => {
@@ -129,7 +130,7 @@ struct Listing {
 
 /// The models of the cluster.
 pub(crate) struct Catalog {
-    own: Option<Own>,
+    own: Vec<Own>,
     learnt: Mutex<BTreeMap<BlobDigest, Learnt>>,
     listing: RwLock<Arc<Listing>>,
     shelf: Arc<Shelf>,
@@ -169,7 +170,7 @@ pub(crate) fn offers_differ(before: Option<&MemberView>, now: &MemberView) -> bo
 impl Catalog {
     /// A catalogue that knows `own`; what it learns is kept in `folder`.
     /// `others` says whether there are other members.
-    pub(crate) fn new(own: Option<Own>, folder: &Path, others: bool) -> Self {
+    pub(crate) fn new(own: Vec<Own>, folder: &Path, others: bool) -> Self {
         let catalog = Self {
             own,
             learnt: Mutex::default(),
@@ -195,16 +196,30 @@ impl Catalog {
         *self.hearing() = Instant::now() + HEARING;
     }
 
-    /// The name of the card of this node's model; zero without one.
-    pub(crate) fn own_card(&self) -> BlobDigest {
-        self.own.as_ref().map_or(BlobDigest([0; 32]), |own| own.card)
+    /// What heartbeats say of an engine: `base`, for its model and for each of its LoRA adapters.
+    pub(crate) fn reports(&self, base: EngineReport) -> impl Iterator<Item = EngineReport> {
+        self.own.iter().filter(move |own| own.engine == base.engine).map(move |own| {
+            let (model, routing) = (own.ready.name.clone(), own.ready.id);
+            EngineReport { model, routing, card: own.card, ..base.clone() }
+        })
+    }
+
+    /// The namespace of an engine's LoRA adapter of this name, if it has one.
+    pub(crate) fn adapter(&self, engine: EngineId, name: &str) -> Option<&RoutingNamespace> {
+        let named = self.own.iter().find(|own| own.engine == engine && own.ready.name == name);
+        named.map(|own| &own.ready.routing).filter(|routing| routing.lora.is_some())
+    }
+
+    /// Whether a card needs no fetching: it is this node's own, or there is none.
+    fn has(&self, card: BlobDigest) -> bool {
+        card == BlobDigest([0; 32]) || self.own.iter().any(|own| own.card == card)
     }
 
     fn listing(&self) -> Arc<Listing> {
         self.listing.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What can be asked for now; this node's own model first.
+    /// What can be asked for now; this node's own models first.
     pub(crate) fn models(&self) -> Arc<[ServedModel]> {
         self.listing().served.clone()
     }
@@ -241,7 +256,7 @@ impl Catalog {
 
     /// Bytes that another node asks for. Reads a file: call it off the async threads.
     pub(crate) fn blob(&self, digest: &BlobDigest) -> Option<Bytes> {
-        let own = self.own.as_ref().and_then(|own| own.blobs.get(digest)).cloned();
+        let own = self.own.iter().find_map(|own| own.blobs.get(digest)).cloned();
         own.or_else(|| self.shelf.get(digest))
     }
 
@@ -261,7 +276,7 @@ impl Catalog {
         for report in views.values().flat_map(offering) {
             if let Some(known) = learnt.get_mut(&report.card) {
                 known.offered = now;
-            } else if report.card != BlobDigest([0; 32]) && report.card != self.own_card() {
+            } else if !self.has(report.card) {
                 awaited.insert(report.model.clone());
             }
             *engines.entry(report.card).or_default() += 1;
@@ -301,8 +316,8 @@ impl Catalog {
         };
         let list: Vec<Ready> = chosen.listed.iter().map(with_all_aliases).collect();
         let context = |ready: &Ready| {
-            let own = self.own.as_ref().filter(|own| own.ready.id == ready.id);
-            let own = own.map_or(0, |own| own.context);
+            let own = self.own.iter().filter(|own| own.ready.id == ready.id);
+            let own = own.map(|own| own.context).max().unwrap_or(0);
             contexts.get(&ready.id).copied().unwrap_or_default().max(own)
         };
         let listing = Listing {
@@ -326,8 +341,7 @@ impl Catalog {
         let mut unknown: BTreeMap<BlobDigest, Offer> = BTreeMap::new();
         for (node, report) in views.values().flat_map(|v| offering(v).iter().map(|e| (v.node, e))) {
             let card = report.card;
-            if card == BlobDigest([0; 32]) || card == self.own_card() || learnt.contains_key(&card)
-            {
+            if self.has(card) || learnt.contains_key(&card) {
                 continue;
             }
             let offer = unknown.entry(card).or_insert_with(|| Offer {

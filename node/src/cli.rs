@@ -151,11 +151,12 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "DYNAMO_ALLOW_ORIGIN", value_delimiter = ',', value_name = "ORIGIN")]
     #[arg(value_parser = StringValueParser::new().try_map(OriginPattern::try_from))]
     pub(crate) allow_origin: Vec<OriginPattern>,
-    /// Engine: embedded, openai (a running vLLM, llama.cpp, Ollama or other OpenAI-compatible server),
+    /// Engine: embedded, vllm, sglang, openai (llama.cpp, Ollama or another OpenAI-compatible server),
     /// mock, or none for a node that only forwards requests [default: embedded].
     #[arg(long, env = "DYNAMO_ENGINE", value_name = "KIND")]
     pub(crate) engine: Option<String>,
-    /// Address of the server for --engine openai, such as `http://127.0.0.1:8080`.
+    /// Address of a server that runs already, such as `http://127.0.0.1:8080`. Without it the node
+    /// starts vLLM or SGLang itself.
     #[arg(long, env = "DYNAMO_ENGINE_URL", value_name = "URL")]
     pub(crate) engine_url: Option<String>,
     /// Model: a folder, a GGUF file, a name in the model cache or on the Hugging Face hub (org/name,
@@ -173,6 +174,9 @@ pub(crate) struct NodeArgs {
     /// Log format on stderr: text or json.
     #[arg(long, env = "DYNAMO_LOG_FORMAT", value_name = "FORMAT")]
     pub(crate) log_format: Option<String>,
+    /// Flags for the vLLM or SGLang that the node starts, such as `-- --max-model-len 8192`.
+    #[arg(last = true, value_name = "ENGINE_FLAGS")]
+    pub(crate) engine_args: Vec<String>,
     /// Give this data folder a new identity and forget its cluster. Use it once, after copying the
     /// folder to another machine or to join another cluster.
     #[arg(long)]

@@ -146,6 +146,11 @@ fn overview(status: &Value) -> Vec<String> {
             ["name", "state", "deaths", "last_failure"].map(|key| cell(&engine[key]));
         lines.push(format!("engine {name} here: {state}; deaths: {deaths}; last failure: {why}"));
     }
+    for engine in items(&status["engines"]) {
+        let warn =
+            |warning| format!("warning: engine {}: {}", cell(&engine["name"]), cell(warning));
+        lines.extend(items(&engine["warnings"]).map(warn));
+    }
     lines.extend(items(&status["warnings"]).map(|warning| format!("warning: {}", cell(warning))));
     lines
 }

@@ -1,11 +1,13 @@
 //! One typed configuration, read once at the edge and passed on in parts.
 
 mod check;
+mod engine;
 mod mock;
 mod nvme;
-mod openai;
+mod server;
 mod sockets;
 
+pub(crate) use engine::{EngineConfig, Kind, MODELS_MAX};
 pub(crate) use mock::MockSettings;
 pub(crate) use nvme::{NvmeSettings, NvmeSize};
 
@@ -27,7 +29,7 @@ pub(crate) struct Config {
     pub(crate) cluster: ClusterConfig,
     pub(crate) gossip: GossipConfig,
     pub(crate) placement: PlacementConfig,
-    pub(crate) engine: EngineConfig,
+    pub(crate) engine: engine::EngineList,
     pub(crate) dram: DramConfig,
     pub(crate) nvme: NvmeSettings,
     pub(crate) transfer: TransferConfig,
@@ -126,36 +128,6 @@ pub(crate) struct PlacementConfig {
     pub(crate) assume_prefill_tokens_s: f64,
 }
 
-/// `[engine]`
-#[derive(Deserialize, Debug, Clone)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct EngineConfig {
-    /// Kind: `embedded`, `openai`, `mock` or `none`.
-    pub(crate) kind: String,
-    /// Address of the server, for `openai`.
-    pub(crate) url: String,
-    /// Model; empty takes the kind's own.
-    pub(crate) model: String,
-    /// Served name; empty takes the model's.
-    pub(crate) served_name: String,
-    /// Other names that it answers to.
-    pub(crate) aliases: Vec<String>,
-    /// How the model writes reasoning and calls; empty finds out.
-    pub(crate) format: String,
-    /// Compute threads.
-    pub(crate) threads: usize,
-    /// Tokens the engine's KV pool holds.
-    pub(crate) kv_tokens: u32,
-    /// Sequences in one step.
-    pub(crate) max_batch: usize,
-    /// Prompt tokens in one step.
-    pub(crate) prefill_chunk: usize,
-    /// Of the mock engine.
-    pub(crate) mock: MockSettings,
-    /// Of an OpenAI-compatible server.
-    pub(crate) openai: openai::OpenAiSettings,
-}
-
 /// `[dram]`
 #[derive(Deserialize, Debug, Clone)]
 #[serde(deny_unknown_fields, default)]
@@ -230,25 +202,6 @@ impl Default for GossipConfig {
 impl Default for PlacementConfig {
     fn default() -> Self {
         Self { policy: "kv".into(), assume_bandwidth_mb_s: 0.0, assume_prefill_tokens_s: 0.0 }
-    }
-}
-
-impl Default for EngineConfig {
-    fn default() -> Self {
-        Self {
-            kind: "embedded".into(),
-            url: String::new(),
-            model: String::new(),
-            served_name: String::new(),
-            aliases: Vec::new(),
-            format: String::new(),
-            threads: 1,
-            kv_tokens: 6144,
-            max_batch: 8,
-            prefill_chunk: 64,
-            mock: MockSettings::default(),
-            openai: openai::OpenAiSettings::default(),
-        }
     }
 }
 
@@ -327,18 +280,26 @@ impl Config {
         };
         config.expand_paths();
         config.apply(args);
+        config.engine.apply(args)?;
         config.check()?;
         Ok(config)
     }
 
     fn expand_paths(&mut self) {
         let http = [&mut self.http.keys, &mut self.http.tls_cert, &mut self.http.tls_key];
-        let (script, key) = (&mut self.engine.mock.script, &mut self.engine.openai.key_file);
-        let others = [&mut self.node.data_dir, &mut self.nvme.dir, script, key];
+        let others = [&mut self.node.data_dir, &mut self.nvme.dir];
         for path in http.into_iter().flatten().chain(others) {
             *path = expand(path);
         }
-        self.engine.model = expand_model(&self.engine.model);
+        for engine in &mut self.engine.0 {
+            let server = &mut engine.server;
+            for path in [&mut engine.mock.script, &mut server.key_file, &mut server.socket] {
+                *path = expand(path);
+            }
+            for text in server.command.first_mut().into_iter().chain([&mut engine.model]) {
+                *text = expand_model(text);
+            }
+        }
     }
 
     /// The folders that the node would create under a name with `~` or a variable in it.
@@ -387,9 +348,6 @@ impl Config {
         // Added, not replaced: the flag that a refusal suggests must not lock other callers out.
         self.http.allowed_hosts.extend_from_slice(&args.allow_host);
         self.http.allowed_origins.extend_from_slice(&args.allow_origin);
-        set(&mut self.engine.kind, args.engine.as_ref());
-        set(&mut self.engine.url, args.engine_url.as_ref());
-        set(&mut self.engine.model, args.model.as_ref());
         set(&mut self.placement.policy, args.policy.as_ref());
         set(&mut self.log.format, args.log_format.as_ref());
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// A failure that a person reads.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Fault {
     message: String,
     help: String,
@@ -35,6 +35,11 @@ impl Fault {
     /// What went wrong, without the help.
     pub(crate) fn message(&self) -> &str {
         &self.message
+    }
+
+    /// The remedy.
+    pub(crate) fn help(&self) -> &str {
+        &self.help
     }
 
     /// The exit code.

@@ -145,11 +145,9 @@ impl transfer::Host for NodeHost {
         request: BlocksRequest,
     ) -> BoxFuture<'_, Vec<Option<ReadBlock>>> {
         Box::pin(async move {
-            let Some((node, pool)) =
-                self.node().and_then(|node| node.dram.clone().map(|pool| (node, pool)))
-            else {
-                return Vec::new();
-            };
+            let Some(node) = self.node() else { return Vec::new() };
+            let pool = request.keys.first().and_then(|key| node.dram.get(&key.storage));
+            let Some(pool) = pool.cloned() else { return Vec::new() };
             let read = ReadId(self.reads.fetch_add(1, Ordering::Relaxed));
             let granted = node.board.expect_read(read);
             node.board.send(Input::Store(kvstore::In::Read {

@@ -84,7 +84,7 @@ fn labelled<'a>(
     let family = Labelled::default();
     for (key, value) in values {
         let value = i64::try_from(value).unwrap_or(i64::MAX);
-        family.get_or_create(&[(label, key.to_owned())]).set(value);
+        family.get_or_create(&[(label, key.to_owned())]).inc_by(value);
     }
     registry.register(name, help, family);
 }
@@ -167,21 +167,30 @@ fn members(registry: &mut Registry, node: &Node) {
     labelled(registry, "members", "Members by state as this node sees them", "state", states);
 }
 
-fn store(registry: &mut Registry, stats: &kvstore::Stats) {
+fn store(registry: &mut Registry, stores: &[kvstore::Stats]) {
+    let sum = |of: fn(&kvstore::Stats) -> usize| stores.iter().map(of).sum::<usize>() as u64;
     let name = |tier: Tier| match tier {
         Tier::Engine(_) => "gpu",
         Tier::Dram => "dram",
         Tier::Nvme => "nvme",
     };
-    let blocks = stats.tiers.iter().map(|tier| (name(tier.tier), u64::from(tier.blocks)));
+    let blocks = stores
+        .iter()
+        .flat_map(|stats| &stats.tiers)
+        .map(|tier| (name(tier.tier), u64::from(tier.blocks)));
     labelled(registry, "blocks", "Blocks held by tier", "tier", blocks);
-    gauge(registry, "leases", "Active leases on KV block slots", stats.leases as u64);
+    gauge(registry, "leases", "Active leases on KV block slots", sum(|it| it.leases));
     let help = "Requests waiting for another request's prefill";
-    gauge(registry, "prefill_waiting", help, stats.prefill_waiting as u64);
+    gauge(registry, "prefill_waiting", help, sum(|it| it.prefill_waiting));
     let help = "Requests that waited for another request's prefill since start";
-    counter(registry, "prefill_waits", help, stats.counters.prefill_waits);
-    gauge(registry, "store_operations", "Block operations in progress", stats.operations as u64);
-    gauge(registry, "peer_reads", "Block reads by peers in progress", stats.reads as u64);
+    counter(
+        registry,
+        "prefill_waits",
+        help,
+        stores.iter().map(|it| it.counters.prefill_waits).sum(),
+    );
+    gauge(registry, "store_operations", "Block operations in progress", sum(|it| it.operations));
+    gauge(registry, "peer_reads", "Block reads by peers in progress", sum(|it| it.reads));
 }
 
 fn records(registry: &mut Registry, held: &state::Stats, c: &state::Counters) {
@@ -228,30 +237,36 @@ fn records(registry: &mut Registry, held: &state::Stats, c: &state::Counters) {
     totals(registry, ["replicated_record_events", "record_events"], help, "event", events);
 }
 
-fn disk(registry: &mut Registry, stats: &kvstore::Counters) {
-    let c = stats;
+fn disk(registry: &mut Registry, stores: &[kvstore::Stats]) {
+    let sum =
+        |of: fn(&kvstore::Counters) -> u64| stores.iter().map(|it| of(&it.counters)).sum::<u64>();
     let writes = [
-        ("durable", c.nvme_written),
-        ("failed", c.nvme_write_failed),
-        ("refused_class", c.nvme_refused_class),
-        ("refused_busy", c.nvme_refused_busy),
-        ("refused_pinned", c.nvme_refused_pinned),
-        ("refused_unread", c.nvme_refused_unread),
-        ("skipped", c.nvme_skipped),
+        ("durable", sum(|c| c.nvme_written)),
+        ("failed", sum(|c| c.nvme_write_failed)),
+        ("refused_class", sum(|c| c.nvme_refused_class)),
+        ("refused_busy", sum(|c| c.nvme_refused_busy)),
+        ("refused_pinned", sum(|c| c.nvme_refused_pinned)),
+        ("refused_unread", sum(|c| c.nvme_refused_unread)),
+        ("skipped", sum(|c| c.nvme_skipped)),
     ];
     let help = "NVMe block writes since start, by outcome";
     totals(registry, ["nvme_block_writes", "nvme_writes"], help, "result", writes);
     let reads = [
-        ("verified", c.nvme_verified),
-        ("corrupt", c.nvme_corrupt),
-        ("failed", c.nvme_failed),
-        ("late", c.nvme_late),
+        ("verified", sum(|c| c.nvme_verified)),
+        ("corrupt", sum(|c| c.nvme_corrupt)),
+        ("failed", sum(|c| c.nvme_failed)),
+        ("late", sum(|c| c.nvme_late)),
     ];
     let help = "NVMe block reads since start, by outcome";
     totals(registry, ["nvme_block_reads", "nvme_reads"], help, "result", reads);
-    counter(registry, "nvme_found", "Blocks recovered from NVMe after a restart", c.nvme_found);
+    counter(
+        registry,
+        "nvme_found",
+        "Blocks recovered from NVMe after a restart",
+        sum(|c| c.nvme_found),
+    );
     let staged = "Blocks loaded from NVMe for peers";
-    counter(registry, "nvme_staged", staged, c.read_staged);
+    counter(registry, "nvme_staged", staged, sum(|c| c.read_staged));
 }
 
 fn disk_state(registry: &mut Registry, status: &NvmeStatus) {
@@ -318,10 +333,9 @@ pub(crate) async fn render(node: &Arc<Node>) -> String {
     let index = node.requests.index.stats();
     gauge(&mut registry, "index_entries", "Entries of the block index", index.entries);
     gauge(&mut registry, "index_bytes", "Memory used by the block index in bytes", index.bytes);
-    if let Some(stats) = crate::status::store_stats(node).await {
-        store(&mut registry, &stats);
-        disk(&mut registry, &stats.counters);
-    }
+    let stores = crate::status::store_stats(node).await;
+    store(&mut registry, &stores);
+    disk(&mut registry, &stores);
     if let Some(status) = crate::status::disk(node).await {
         disk_state(&mut registry, &status);
     }
@@ -345,7 +359,7 @@ mod tests {
         let (mut registry, tally) = (Registry::default(), Tally::default());
         tally.add_prompt(&PromptSources { peer: 7, ..PromptSources::default() });
         requests(&mut registry, &tally);
-        disk(&mut registry, &kvstore::Counters::default());
+        disk(&mut registry, &[]);
         records(&mut registry, &state::Stats::default(), &state::Counters::default());
         let mut text = String::new();
         encode(&mut text, &registry).unwrap();

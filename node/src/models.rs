@@ -157,10 +157,43 @@ pub(crate) fn open(config: &EngineConfig) -> Result<Opened, Fault> {
 /// Reads the tokenizer and template of a model that a server runs. Slow, like [`open`].
 pub(crate) fn open_text(wanted: &str, served_name: &str) -> Result<ModelText, Fault> {
     let (path, on_hub) = locate(wanted, false)?;
-    let text = ModelText::open(&path, served_name, &options());
-    let text = text.map_err(|error| unreadable(&path, on_hub.as_ref(), &error))?;
+    read_text(&path, on_hub.as_ref(), served_name)
+}
+
+fn read_text(
+    path: &Path,
+    on_hub: Option<&hub::Name>,
+    served_name: &str,
+) -> Result<ModelText, Fault> {
+    let text = ModelText::open(path, served_name, &options());
+    let text = text.map_err(|error| unreadable(path, on_hub, &error))?;
     text.warnings().iter().for_each(|warning| tracing::warn!("{}: {warning}", path.display()));
     Ok(text)
+}
+
+/// The configured model as an engine that the node starts is to load it.
+pub(crate) struct ForChild {
+    /// A path, or a repository whose weights the engine downloads itself.
+    pub(crate) model: String,
+    pub(crate) revision: Option<String>,
+    pub(crate) name: String,
+    pub(crate) text: ModelText,
+}
+
+/// Slow, like [`open`].
+pub(crate) fn for_child(config: &EngineConfig) -> Result<ForChild, Fault> {
+    let (path, on_hub) = locate(wanted(config), false)?;
+    let name = match (config.served_name.as_str(), &on_hub) {
+        ("", Some(on_hub)) => on_hub.repo.clone(),
+        ("", None) => ModelText::name_of(&path),
+        (name, _) => name.to_owned(),
+    };
+    let text = read_text(&path, on_hub.as_ref(), &name)?;
+    let (model, revision) = match on_hub.filter(|_| path.is_dir()) {
+        Some(on_hub) => (on_hub.repo, Some(on_hub.revision).filter(|it| it != "main")),
+        None => (std::path::absolute(&path).unwrap_or(path).display().to_string(), None),
+    };
+    Ok(ForChild { model, revision, name, text })
 }
 
 /// Whether [`open_text`] knows where to look for this.

@@ -9,10 +9,12 @@ use crate::fault::Fault;
 use crate::membership::{KnownMember, Membership, Roster};
 use crate::switchboard::Switchboard;
 use frontend::ServedModel;
+use protocol::block::StorageId;
 use protocol::card::BlobDigest;
-use protocol::event::{Contact, MemberState, MemberView};
+use protocol::event::{Contact, EngineReport, MemberState, MemberView};
 use protocol::hash::{ClientSalt, RoutingKey, RoutingNamespace, tenant_salt};
 use protocol::id::{Incarnation, NodeId, TenantId};
+use protocol::op::EngineSpec;
 use protocol::prompt::Prompt;
 use protocol::time::Time;
 use protocol::trust::{JoinToken, LABEL_ISSUER, TokenFields, UnixTime};
@@ -49,8 +51,11 @@ pub(crate) struct Node {
     pub(crate) roster: Roster,
     /// What requests are placed by.
     pub(crate) requests: Arc<Context>,
-    pub(crate) dram: Option<Arc<kernels::Pool>>,
+    /// The DRAM pool of each storage namespace.
+    pub(crate) dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
     pub(crate) engines: Arc<Engines>,
+    /// Why engines of the configuration did not start.
+    pub(crate) absent_engines: Vec<String>,
     /// The models that requests are taken for.
     pub(crate) catalog: Catalog,
     /// Bounds the engine's events in the block manager's mailbox.
@@ -191,13 +196,28 @@ impl Node {
         self.state_of(node) == Some(MemberState::Alive)
     }
 
+    fn engine_reports(&self) -> impl Iterator<Item = EngineReport> {
+        let base = self
+            .engines
+            .lives()
+            .map(|life| life.engine.spec().report(BlobDigest([0; 32]), life.load()));
+        base.flat_map(|base| self.catalog.reports(base))
+    }
+
+    /// The namespace of the model that an engine serves under this name.
+    pub(crate) fn namespace_on<'a>(
+        &'a self,
+        spec: &'a EngineSpec,
+        model: &str,
+    ) -> &'a RoutingNamespace {
+        self.catalog.adapter(spec.engine, model).unwrap_or(&spec.routing)
+    }
+
     /// Tells gossip what the next heartbeat says, after the block manager has handled all before.
     pub(crate) async fn report(&self) {
         let blocks = crate::status::blocks(self).await;
-        let card = self.catalog.own_card();
-        let engines = self.engines.lives().map(|life| life.engine.spec().report(card, life.load()));
         self.board.send(Input::Gossip(gossip::In::Report {
-            engines: engines.collect(),
+            engines: self.engine_reports().collect(),
             owed_bytes: self.owed.load(Ordering::Relaxed),
             blocks,
             draining: self.drain.is_on(),
@@ -215,7 +235,7 @@ impl Node {
         let known = || {
             let own = self.requests.loads.node(&self.id);
             self.engines.are_measured()
-                && own.is_some_and(|own| own.view.engines.len() == self.engines.lives().count())
+                && own.is_some_and(|own| own.view.engines.len() == self.engine_reports().count())
         };
         while !known() && !self.stop.is_cancelled() {
             tokio::time::sleep(Duration::from_millis(2)).await;

@@ -49,9 +49,7 @@ impl Drop for Ticket {
 }
 
 impl Queue {
-    /// The queue of an engine that runs `window` requests at once.
-    pub(crate) fn new(window: u32, clock: Clock) -> Self {
-        let config = admission::Config { window, ..admission::Config::default() };
+    pub(crate) fn new(config: admission::Config, clock: Clock) -> Self {
         let (machine, waiting) = (admission::Queue::new(config), BTreeMap::new());
         Self(Arc::new(Mutex::new(State { machine, clock, waiting })))
     }
@@ -67,6 +65,11 @@ impl Queue {
         state.waiting.insert(arrival.id, caller);
         state.handle(In::Arrive(arrival));
         (Ticket(self.clone(), arrival.id), turn)
+    }
+
+    /// An admitted request has its first token.
+    pub(crate) fn started(&self, id: RequestId) {
+        self.lock().handle(In::Started(id));
     }
 
     /// What runs and what waits.

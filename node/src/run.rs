@@ -62,23 +62,24 @@ impl Running {
     /// Takes an attempt or sends it back. `forwarded` says that another node placed it.
     pub(crate) fn start(
         node: &Arc<Node>,
-        request: ServeRequest,
+        mut request: ServeRequest,
         forwarded: bool,
     ) -> Result<Self, ServeAnswer> {
         let life = node.engines.life(request.placed.plan.prefill.engine);
         let life = life.ok_or(ServeAnswer::Refused(Refusal::Gone))?;
         let spec = life.engine.spec();
+        let (prompt, routing) = (&request.prompt, node.namespace_on(spec, &request.prompt.model));
         let engine = run::Engine {
             context: spec.context,
-            owns_kv: spec.owns_kv(),
+            owns_kv: spec.owns_kv,
+            shares_kv: spec.shares_kv(),
             load: forwarded.then(|| life.load()),
             draining: node.drain.is_on(),
-            key: node.key_within(
-                &spec.routing,
-                &request.prompt.tenant,
-                request.prompt.salt.as_ref(),
-            ),
+            key: node.key_within(routing, &prompt.tenant, prompt.salt.as_ref()),
         };
+        if routing.lora.is_some() {
+            request.prompt.controls.lora = Some(request.prompt.model.clone());
+        }
         let mut out = Vec::new();
         let run = Run::start(node.requests.clone(), request, engine, node.clock.now(), &mut out)?;
         let (node, arrived, awaited) = (node.clone(), Instant::now(), Awaited::Nothing);
@@ -97,6 +98,9 @@ impl Running {
                 input = self.awaited.next(pause) => input,
                 why = self.life.ended() => Some(why.map_or(In::Stop, In::EngineDied)),
             };
+            if let Some(In::Item(StreamItem::Started(_))) = input {
+                self.life.queue.started(self.run.ticket());
+            }
             let now = self.node.clock.now();
             match input {
                 Some(input) => self.run.handle(now, input, &mut self.out),
@@ -147,7 +151,10 @@ impl Running {
         let (sink, items) = mpsc::channel(STREAM_ITEMS);
         self.awaited = Awaited::Items(items);
         let guard = Guard {
-            lease: if let Kv::Slots(grant) = &kv { Some(grant.lease) } else { None },
+            lease: match &kv {
+                Kv::Slots(grant) => Some(grant.lease),
+                Kv::Own(own) => own.loan.as_ref().map(|grant| grant.lease),
+            },
             releases: self.life.releases.clone(),
             board: self.node.board.clone(),
             _ticket: self.ticket.take(),

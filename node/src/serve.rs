@@ -64,7 +64,11 @@ pub(crate) async fn on_behalf(
         let _ = answers.send(ServeAnswer::Refused(Refusal::Gone)).await;
         return;
     };
-    let route = node.route(&life.engine.spec().routing, &request.prompt, None);
+    let route = node.route(
+        node.namespace_on(life.engine.spec(), &request.prompt.model),
+        &request.prompt,
+        None,
+    );
     drop(life);
     let _open = node.drain.request();
     let (id, mut out) = (request.prompt.id, Vec::new());

@@ -3,7 +3,7 @@
 use crate::actors::shell::Mail;
 use crate::engines::Supervised;
 use crate::node::Node;
-use kvstore::Store;
+use kvstore::Stores;
 use protocol::block::Tier;
 use protocol::event::{MemberState, MemberView};
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
@@ -14,16 +14,17 @@ use std::time::Duration;
 use tiers::nvme::{IoMode, NvmeState, NvmeStatus};
 use transfer::{PathStats, Via};
 
-/// Asks the block manager for its counters.
-pub(crate) async fn store_stats(node: &Node) -> Option<kvstore::Stats> {
+/// Asks the block manager for the counters of each storage namespace.
+pub(crate) async fn store_stats(node: &Node) -> Vec<kvstore::Stats> {
     let (sender, answer) = tokio::sync::oneshot::channel();
     let question = move |machine: &dyn std::any::Any| {
-        if let Some(store) = machine.downcast_ref::<Store>() {
-            let _ = sender.send(store.stats());
+        if let Some(stores) = machine.downcast_ref::<Stores>() {
+            let _ = sender.send(stores.stats());
         }
     };
-    node.board.machines()?.store.cast(Mail::Ask(Box::new(question))).ok()?;
-    answer.await.ok()
+    let _ =
+        node.board.machines().map(|machines| machines.store.cast(Mail::Ask(Box::new(question))));
+    answer.await.unwrap_or_default()
 }
 
 /// Asks the machine of replicated records what it holds and has counted.
@@ -41,7 +42,7 @@ pub(crate) async fn records(node: &Node) -> Option<(state::Stats, state::Counter
 /// Blocks held: engine, DRAM, NVMe.
 pub(crate) async fn blocks(node: &Node) -> [u64; 3] {
     let mut held = [0; 3];
-    for tier in store_stats(node).await.map(|stats| stats.tiers).unwrap_or_default() {
+    for tier in store_stats(node).await.into_iter().flat_map(|stats| stats.tiers) {
         let place = match tier.tier {
             Tier::Engine(_) => 0,
             Tier::Dram => 1,
@@ -113,22 +114,38 @@ fn member(view: &MemberView, paths: &[PathStats]) -> Value {
 
 /// An engine of this node.
 fn engine(engine: &Supervised) -> Value {
-    json!({
-        "name": format!("{}/{}", engine.spec.kind, engine.spec.engine.0),
-        "state": if engine.life.is_some() { "up" } else { "down" },
-        "deaths": engine.deaths,
-        "last_failure": engine.failure,
-    })
+    let mut told = engine.life.as_ref().map_or_else(|| json!({}), |life| life.engine.details());
+    told["name"] = format!("{}/{}", engine.spec.kind, engine.spec.engine.0).into();
+    told["state"] = if engine.life.is_some() { "up" } else { "down" }.into();
+    told["deaths"] = engine.deaths.into();
+    told["last_failure"] = engine.failure.clone().into();
+    told
 }
 
 /// Longest wait for the NVMe tier's figures: a disk that hangs must not hang `status`.
 const DISK_WITHIN: Duration = Duration::from_secs(1);
 
-/// The NVMe tier's figures; `None` without a tier, or when it does not answer.
+/// The figures of all NVMe tiers together; `None` without a tier, or when one does not answer.
 pub(crate) async fn disk(node: &Node) -> Option<NvmeStatus> {
-    let tier = node.board.disk()?;
-    let asked = tokio::task::spawn_blocking(move || tier.status());
-    tokio::time::timeout(DISK_WITHIN, asked).await.ok()?.ok()
+    let tiers: Vec<_> = node.board.disks().values().cloned().collect();
+    let asked =
+        tokio::task::spawn_blocking(move || tiers.iter().map(|tier| tier.status()).reduce(add));
+    tokio::time::timeout(DISK_WITHIN, asked).await.ok()?.ok()?
+}
+
+fn add(mut sum: NvmeStatus, other: NvmeStatus) -> NvmeStatus {
+    sum.slots += other.slots;
+    sum.blocks += other.blocks;
+    sum.data_bytes += other.data_bytes;
+    sum.limit += other.limit;
+    sum.index_bytes += other.index_bytes;
+    sum.quarantines += other.quarantines;
+    sum.counters.data_bytes += other.counters.data_bytes;
+    sum.counters.read_bytes += other.counters.read_bytes;
+    if let NvmeState::Quarantined(_) = other.state {
+        sum.state = other.state;
+    }
+    sum
 }
 
 fn nvme(status: &NvmeStatus) -> Value {
@@ -169,7 +186,7 @@ impl Node {
             "cluster": self.membership().cluster().to_string(),
             "self": self.id.to_string(),
             "alone": reach.alone,
-            "warnings": reach.warnings,
+            "warnings": reach.warnings.iter().chain(&self.absent_engines).cloned().collect::<Value>(),
             "wire": { "version": VERSION, "min": VERSION_MIN, "level": level },
             "nodes": nodes,
             "engines": self.engines.all().iter().map(engine).collect::<Value>(),

@@ -3,6 +3,7 @@
 use crate::actors::shell::Mail;
 use crate::engines::Engines;
 use crate::rim;
+use protocol::block::StorageId;
 use protocol::op::{FetchOp, Grant, LeaseId, OpId, ReadId, Readable};
 use protocol::prompt::Refusal;
 use ractor::ActorRef;
@@ -55,7 +56,7 @@ pub(crate) struct Machines {
 pub(crate) struct Switchboard {
     machines: OnceLock<Machines>,
     engines: Arc<Engines>,
-    disk: Mutex<Option<Arc<NvmeTier>>>,
+    disks: Mutex<BTreeMap<StorageId, Arc<NvmeTier>>>,
     rim: mpsc::Sender<rim::Command>,
     news: mpsc::UnboundedSender<News>,
     fetches: mpsc::UnboundedSender<FetchOrder>,
@@ -101,7 +102,7 @@ impl Switchboard {
         Self {
             machines: OnceLock::new(),
             engines,
-            disk: Mutex::new(None),
+            disks: Mutex::default(),
             rim,
             news,
             fetches,
@@ -113,19 +114,9 @@ impl Switchboard {
         }
     }
 
-    /// Connects the NVMe tier.
-    pub(crate) fn connect_disk(&self, tier: Arc<NvmeTier>) {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = Some(tier);
-    }
-
-    /// The NVMe tier, if there is one.
-    pub(crate) fn disk(&self) -> Option<Arc<NvmeTier>> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Sends the NVMe tier nothing any more.
-    pub(crate) fn disconnect_disk(&self) {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    /// The NVMe tiers that are connected, by storage namespace.
+    pub(crate) fn disks(&self) -> std::sync::MutexGuard<'_, BTreeMap<StorageId, Arc<NvmeTier>>> {
+        self.disks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Connects the durable records. The machine of replicated records has no more than
@@ -244,7 +235,8 @@ impl Switchboard {
             Delivery::CancelFetch(op) => drop(self.fetches.send(FetchOrder::Cancel(op))),
             Delivery::Disk(op) => {
                 // Without a tier, at the end, nobody waits for the answer.
-                if let Some(tier) = self.disk() {
+                let tier = self.disks().get(&op.key().storage).cloned();
+                if let Some(tier) = tier {
                     tier.submit(op);
                 }
             }

@@ -75,6 +75,16 @@ pub enum DiskOp {
     },
 }
 
+impl DiskOp {
+    /// The block that it is about.
+    pub fn key(&self) -> BlockKey {
+        match self {
+            Self::Write { block, .. } => block.key,
+            Self::Read { key, .. } | Self::Forget { key, .. } | Self::Keep { key, .. } => *key,
+        }
+    }
+}
+
 /// What the NVMe tier tells the block manager.
 #[derive(Clone, PartialEq, Debug)]
 pub enum DiskEvent {

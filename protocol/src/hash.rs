@@ -136,9 +136,10 @@ impl RoutingKey {
         Some(PrefixHash(u128::from_le_bytes(short)))
     }
 
-    /// Stands for this key at an engine that hashes prefixes itself, without revealing it.
-    pub fn guest_salt(&self) -> PrefixHash {
-        self.extend(None, &[Token(u32::MAX); GRANULE], &[]).unwrap_or_default()
+    /// Stands for this key at an engine that hashes prefixes itself, without revealing it. Under
+    /// another `epoch` the engine finds none of its blocks.
+    pub fn guest_salt(&self, epoch: u128) -> PrefixHash {
+        self.extend(Some(PrefixHash(epoch)), &[Token(u32::MAX); GRANULE], &[]).unwrap_or_default()
     }
 
     /// The names of all full granules of `tokens`, continuing `known` (the names of its first

@@ -5,11 +5,12 @@
 use crate::block::{BlockKey, ContentDigest, SignedDigest, SlotId, SlotRef, StorageNamespace};
 use crate::card::BlobDigest;
 use crate::event::{EngineLoad, EngineReport};
-use crate::hash::{PrefixHash, RoutingNamespace, Token};
+use crate::hash::{PrefixHash, RoutingKey, RoutingNamespace, Token};
 use crate::id::{EngineId, NodeId};
 use crate::prompt::Refusal;
 use crate::time::Time;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// A running operation of the block manager; late answers are ignored by id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
@@ -40,6 +41,8 @@ pub struct EngineSpec {
     pub slots: u32,
     /// Longest prompt plus answer, in tokens.
     pub context: u32,
+    /// It is a guest: it manages its KV cache itself, and the node knows those blocks only by name.
+    pub owns_kv: bool,
 }
 
 impl EngineSpec {
@@ -59,9 +62,9 @@ impl EngineSpec {
         }
     }
 
-    /// Whether it manages its KV cache itself. The node then knows its blocks only by name.
-    pub fn owns_kv(&self) -> bool {
-        self.storage.block_bytes == 0
+    /// Whether its blocks can be copied to and from DRAM. A guest needs a connector for that.
+    pub fn shares_kv(&self) -> bool {
+        self.storage.block_bytes > 0
     }
 
     /// Refuses a prompt and its slots when they can never run on this engine.
@@ -94,7 +97,8 @@ impl EngineSpec {
     }
 }
 
-/// What the block manager wants an engine to do. Resident engines only.
+/// What the block manager wants an engine to do. A guest has no slots in the block manager: it
+/// ignores `to` of an import, and `from` of an export is a slot of its staging area.
 #[derive(Clone, PartialEq, Debug)]
 pub enum EngineOp {
     /// Copy a DRAM slot into a slot of the engine's pool, unless the sequence of `lease` has begun
@@ -137,6 +141,8 @@ pub enum EngineOp {
         /// Slots for its next blocks.
         slots: Vec<SlotRef>,
     },
+    /// The block that a guest staged in this slot is not wanted.
+    Discard(SlotRef),
 }
 
 /// What became of an [`EngineOp::Import`].
@@ -190,6 +196,43 @@ pub enum EngineEvent {
     Load(EngineLoad),
     /// The engine stopped: all its sequences are gone and its pool is lost.
     Died(String),
+    /// From an engine that owns its KV cache.
+    Guest(GuestEvent),
+}
+
+/// What a guest tells the block manager. Its cache is told in [`crate::event::INDEX_GRANULE`]s.
+#[derive(Clone, PartialEq, Debug)]
+pub enum GuestEvent {
+    /// Its cache holds these consecutive granules. If they exceed its size, the oldest others go.
+    Cached {
+        /// The granule before them; `None` at the start of a prompt.
+        parent: Option<PrefixHash>,
+        /// The name of each.
+        names: Vec<PrefixHash>,
+    },
+    /// Its cache no longer holds this granule, nor any that follow it.
+    Evicted(PrefixHash),
+    /// Its cache holds nothing that is known.
+    Emptied,
+    /// It no longer reads the DRAM slots of this lease's [`Grant`].
+    Loaded(LeaseId),
+    /// A block lies in its staging area; answered by [`EngineOp::Export`] or [`EngineOp::Discard`].
+    Staged(Staged),
+}
+
+/// A full block of a guest's sequence, copied out of its cache. Told in order of index.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Staged {
+    /// The sequence.
+    pub lease: LeaseId,
+    /// Index of the block in the sequence.
+    pub index: u32,
+    /// Its name.
+    pub name: PrefixHash,
+    /// The name of the block before it.
+    pub parent: Option<PrefixHash>,
+    /// Its slot in the staging area.
+    pub from: SlotRef,
 }
 
 /// Whose KV cache a sequence runs on.
@@ -198,12 +241,20 @@ pub enum Kv {
     /// Slots that the block manager leased; they must cover the prompt.
     Slots(Grant),
     /// The engine's own.
-    Own {
-        /// Sequences may share blocks only if their salts are equal.
-        salt: PrefixHash,
-        /// Tokens of the prompt that the engine is believed to have.
-        cached: u32,
-    },
+    Own(OwnKv),
+}
+
+/// What a guest is told of a sequence's blocks.
+#[derive(Clone, PartialEq, Debug)]
+pub struct OwnKv {
+    /// Sequences may share blocks only if their keys are equal.
+    pub key: RoutingKey,
+    /// Names of all full granules of the prompt.
+    pub prefix: Arc<Vec<PrefixHash>>,
+    /// Tokens of the prompt that it is not expected to compute.
+    pub cached: u32,
+    /// For a guest with a connector. Its slots are the DRAM slots of the `ready` blocks.
+    pub loan: Option<Grant>,
 }
 
 /// What a lease gives a sequence.

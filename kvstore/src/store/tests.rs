@@ -6,6 +6,7 @@ mod audit;
 mod disk;
 mod endings;
 mod flights;
+mod guests;
 mod leases;
 mod nvme;
 mod offloading;

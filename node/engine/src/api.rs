@@ -26,6 +26,11 @@ pub trait Engine: Send + Sync + 'static {
 
     /// How it is now.
     fn health(&self) -> Health;
+
+    /// What `status` shows of it, as a JSON object. `warnings` lists what its operator should mend.
+    fn details(&self) -> serde_json::Value {
+        serde_json::json!({ "warnings": [] })
+    }
 }
 
 /// State of an engine.

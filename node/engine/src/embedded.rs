@@ -111,6 +111,7 @@ impl Embedded {
             storage,
             slots: slots as u32,
             context: context as u32,
+            owns_kv: false,
         };
         let engine = Arc::new(Self {
             spec,

@@ -1,35 +1,41 @@
-//! An OpenAI-compatible server as an engine: text in, text out. It owns its KV cache.
+//! Guests: engines in other processes, which own their KV cache. One shell does HTTP, the child
+//! process, KV events and the connector; a [`dialect`] says what differs between engines.
 
+mod cache;
+mod connector;
+mod dialect;
+mod events;
+mod health;
 mod job;
+mod launch;
+mod process;
 mod reply;
-mod request;
 mod server;
 #[cfg(test)]
 mod tests;
 
+pub use launch::{GuestKind, Launch, Launcher, Opened, Place, Settings};
 pub use server::{Endpoint, Server, ServerError};
 
 use crate::api::{Engine, EngineError, Health, Job};
 use crate::meter::Meter;
+use cache::Cache;
+use connector::Connector;
+use kernels::Pool;
 use model::{Matcher, ModelText, Processor};
-use protocol::block::{CacheRule, StorageNamespace};
-use protocol::event::{EngineLoad, INDEX_GRANULE};
+use protocol::block::StorageNamespace;
+use protocol::event::EngineLoad;
 use protocol::hash::Token;
 use protocol::id::EngineId;
 use protocol::op::{EngineEvent, EngineOp, EngineSpec, Kv};
 use protocol::prompt::Refusal;
+use serde_json::{Value, json};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc::Sender;
+use tokio::sync::mpsc::{self, Sender};
 use tokio::task::AbortHandle;
-
-/// Between two health checks of the server.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A server that fails so many requests in a row is given up, whatever its health check says.
-const FAILURES_MAX: u32 = 3;
-/// Between two reports of load.
-const REPORT_EVERY: Duration = Duration::from_millis(100);
 
 /// What a guest is told beside its server and its model.
 #[derive(Clone, Debug)]
@@ -38,27 +44,43 @@ pub struct GuestConfig {
     pub engine: EngineId,
     /// The served name.
     pub name: String,
+    /// The form of its blocks; without bytes if they stay in the engine.
+    pub storage: StorageNamespace,
+    /// The DRAM tier for blocks of that form.
+    pub dram: Option<Arc<Pool>>,
+    /// Longest prompt plus answer, in tokens.
+    pub context: u32,
     /// Tokens that the server's KV cache holds.
     pub kv_tokens: u32,
     /// Requests that the server runs at once.
     pub max_batch: u32,
+    /// It hangs when it has work and sends nothing for so long, plus the time for its prefills.
+    pub stall: Duration,
+    /// The zero of the node's clock.
+    pub epoch: Instant,
 }
 
 /// See the module's text.
 pub struct Guest {
     shared: Arc<Shared>,
     runtime: Handle,
-    watch: AbortHandle,
+    tasks: AbortHandle,
 }
 
 struct Shared {
     spec: EngineSpec,
     server: Server,
     processor: Arc<Processor>,
-    matcher: Matcher,
-    /// What the server puts before every prompt by itself.
+    /// Turns text back into tokens.
+    matcher: Option<Matcher>,
+    /// What the server puts before every text prompt by itself.
     begins: Vec<Token>,
     state: Mutex<State>,
+    /// Set by every piece of an answer.
+    progress: AtomicBool,
+    cache: Mutex<Cache>,
+    connector: Option<Connector>,
+    outbox: Outbox,
 }
 
 struct State {
@@ -69,116 +91,122 @@ struct State {
     failures: u32,
 }
 
+/// For the block manager, in order. Its length is bounded by the leases, the staging area and one
+/// batch of KV events.
+#[derive(Clone)]
+struct Outbox(mpsc::UnboundedSender<Outgoing>);
+
+enum Outgoing {
+    Event(EngineEvent),
+    /// Dropped when all before it is sent.
+    Guard(Box<dyn Send>),
+}
+
+impl Outbox {
+    fn tell(&self, event: EngineEvent) {
+        let _ = self.0.send(Outgoing::Event(event));
+    }
+
+    fn release(&self, guard: Box<dyn Send>) {
+        let _ = self.0.send(Outgoing::Guard(guard));
+    }
+}
+
+async fn forward(mut outgoing: mpsc::UnboundedReceiver<Outgoing>, events: Sender<EngineEvent>) {
+    while let Some(next) = outgoing.recv().await {
+        match next {
+            Outgoing::Event(event) => drop(events.send(event).await),
+            Outgoing::Guard(guard) => drop(guard),
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Unguessable, and never the same twice.
+fn random() -> u128 {
+    let mut bytes = [0; 16];
+    // The node has drawn its keys from the same source, or it would not have started.
+    let _ = getrandom::fill(&mut bytes);
+    u128::from_le_bytes(bytes)
+}
+
 impl Guest {
-    /// Call it within a tokio runtime.
+    /// Takes a moment, until its KV events and its connector are in use.
     ///
     /// # Errors
     /// The model's tokenizer cannot turn the server's text back into tokens.
-    pub fn start(
-        server: Server,
+    pub async fn start(
+        opened: Opened,
         model: &ModelText,
         config: &GuestConfig,
         events: Sender<EngineEvent>,
     ) -> Result<Arc<Self>, EngineError> {
-        let matcher = Matcher::new(model.tokenizer()).ok_or_else(|| EngineError::Setting {
-            setting: "model",
-            problem: "its tokenizer is neither byte-level nor has byte fallback".into(),
-        })?;
+        let Opened { mut server, process, listener } = opened;
+        let matcher = Matcher::new(model.tokenizer());
+        if matcher.is_none() && server.dialect.takes_text() {
+            let problem = "its tokenizer is neither byte-level nor has byte fallback".into();
+            return Err(EngineError::Setting { setting: "model", problem });
+        }
+        server.context = config.context;
         let spec = EngineSpec {
             engine: config.engine,
-            kind: "openai".into(),
+            kind: server.kind.name().into(),
             model: config.name.clone(),
             routing: model.routing(),
-            storage: StorageNamespace {
-                block_tokens: INDEX_GRANULE,
-                kv_dtype: String::new(),
-                layout: "guest".into(),
-                block_bytes: 0,
-                parts: Vec::new(),
-                groups: vec![CacheRule::Full],
-            },
-            slots: config.kv_tokens.max(server.context).div_ceil(INDEX_GRANULE),
-            context: server.context,
+            storage: config.storage.clone(),
+            slots: config.kv_tokens.max(config.context).div_ceil(config.storage.block_tokens),
+            context: config.context,
+            owns_kv: true,
         };
+        let (sender, outgoing) = mpsc::unbounded_channel();
+        let outbox = Outbox(sender);
+        let connected = listener.and_then(|listener| {
+            let connector = Connector::new(&listener, config, outbox.clone());
+            Some((connector.map_err(|why| server.lacks(why)).ok()?, listener))
+        });
+        let (connector, listener) = connected.unzip();
+        for lack in &server.lacking {
+            tracing::warn!(engine = config.engine.0, "{lack}");
+        }
         let (seats, total_blocks) = (config.max_batch, spec.slots);
         let load = EngineLoad { seats, total_blocks, ..EngineLoad::default() };
-        let state = Mutex::new(State {
-            health: Health::Healthy,
-            load,
-            meter: Meter::default(),
-            failures: 0,
+        let state = State { health: Health::Healthy, load, meter: Meter::default(), failures: 0 };
+        let shared = Arc::new(Shared {
+            spec,
+            processor: model.processor().clone(),
+            matcher,
+            begins: model.tokenizer().encode("", true),
+            state: Mutex::new(state),
+            progress: AtomicBool::new(false),
+            cache: Mutex::new(Cache::new(&server, outbox.clone())),
+            server,
+            connector,
+            outbox,
         });
-        let (processor, begins) = (model.processor().clone(), model.tokenizer().encode("", true));
-        let shared = Arc::new(Shared { spec, server, processor, matcher, begins, state });
-        let (runtime, watched) = (Handle::current(), shared.clone());
-        let watch = runtime.spawn(async move {
-            tokio::select! {
-                () = watched.report(&events) => {}
-                () = watched.keep_checking() => {}
-            }
+        let (runtime, stall, guest) = (Handle::current(), config.stall, shared.clone());
+        let tasks = runtime.spawn(async move {
+            let life = async {
+                let reason = tokio::select! {
+                    why = guest.watch(process.as_deref(), stall) => why,
+                    why = connector::serve(guest.connector.as_ref(), listener) => why,
+                    never = events::follow_all(&guest, &events) => match never {},
+                };
+                guest.die(reason);
+            };
+            tokio::join!(life, forward(outgoing, events.clone()));
         });
-        Ok(Arc::new(Self { shared, runtime, watch: watch.abort_handle() }))
+        let guest = Arc::new(Self { shared, runtime, tasks: tasks.abort_handle() });
+        events::until_connected(&guest.shared).await;
+        Ok(guest)
     }
 }
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        self.watch.abort();
-    }
-}
-
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Tells of the load whenever it changes, and of the server's death.
-    async fn report(&self, events: &Sender<EngineEvent>) {
-        let mut last = None;
-        loop {
-            let event = match &*self.state() {
-                State { health: Health::Died { reason }, .. } => EngineEvent::Died(reason.clone()),
-                State { load, meter, .. } => EngineEvent::Load(EngineLoad {
-                    prefill_rate: meter.prefill_rate(),
-                    decode_ms: meter.decode_ms(),
-                    ..*load
-                }),
-            };
-            if last.as_ref() != Some(&event) && events.send(event.clone()).await.is_err() {
-                return;
-            }
-            last = Some(event);
-            tokio::time::sleep(REPORT_EVERY).await;
-        }
-    }
-
-    async fn keep_checking(&self) {
-        loop {
-            tokio::time::sleep(CHECK_EVERY).await;
-            self.check().await;
-        }
-    }
-
-    /// Counts a request that the server failed. One that still runs others is not given up.
-    fn failed(&self, refusal: &Refusal) {
-        tracing::warn!(%refusal, "the engine's server failed a request");
-        let mut state = self.state();
-        state.failures += 1;
-        if state.failures >= FAILURES_MAX && state.load.running <= 1 {
-            let reason =
-                format!("its server failed {} requests in a row: {refusal}", state.failures);
-            state.health = Health::Died { reason };
-        }
-    }
-
-    /// Asks the server how it is. A death is final: its cache is gone when it comes back.
-    async fn check(&self) -> Health {
-        let health = self.server.health().await;
-        let mut state = self.state();
-        if !matches!(state.health, Health::Died { .. }) {
-            state.health = health;
-        }
-        state.health.clone()
+        self.tasks.abort();
     }
 }
 
@@ -188,21 +216,39 @@ impl Engine for Guest {
     }
 
     fn submit(&self, job: Job) -> Result<(), Refusal> {
-        let Kv::Own { salt, cached } = job.kv else {
-            return Err(Refusal::Failed("the job has a lease".into()));
+        let Kv::Own(kv) = job.kv.clone() else {
+            return Err(Refusal::Failed("the job has slots".into()));
         };
         if let Health::Died { .. } = self.health() {
             return Err(Refusal::Gone);
         }
-        let body = request::body(&self.shared.server, &job, salt)?;
-        self.runtime.spawn(job::run(self.shared.clone(), job, body, cached));
+        self.runtime.spawn(job::Running::new(self.shared.clone(), job, kv).run());
         Ok(())
     }
 
-    /// The block manager has no operations for blocks that it only knows by name.
-    fn perform(&self, _: EngineOp) {}
+    fn perform(&self, op: EngineOp) {
+        match &self.shared.connector {
+            Some(connector) => connector.perform(op, &self.runtime),
+            None => connector::decline(&op, &self.shared.outbox),
+        }
+    }
 
     fn health(&self) -> Health {
-        self.shared.state().health.clone()
+        lock(&self.shared.state).health.clone()
+    }
+
+    fn details(&self) -> Value {
+        let Shared { server, cache, connector, .. } = &*self.shared;
+        let cache = lock(cache);
+        let now = [cache.warning(), connector.as_ref().and_then(Connector::warning)];
+        let warnings = server.lacking.iter().cloned().chain(now.into_iter().flatten());
+        json!({
+            "url": server.endpoint.url.as_str(),
+            "pid": server.pid,
+            "version": server.version,
+            "kv_events": cache.is_exact(),
+            "connector": connector.as_ref().map(Connector::figures),
+            "warnings": warnings.collect::<Value>(),
+        })
     }
 }

@@ -4,7 +4,8 @@
 //! tells the block manager which blocks it sealed. It never sees peers or the index, never
 //! frees a slot, and never blocks a caller. [`Embedded`] is a decoder of its own for Llama and
 //! Qwen3 on the CPU, on one OS thread; [`MockEngine`] is the pure machine of `mock` on one, which
-//! computes nothing but takes as long. A [`Guest`] sends text to a server that owns its KV cache.
+//! computes nothing but takes as long. A [`Guest`] is vLLM, SGLang or another server, which owns its
+//! KV cache.
 //!
 //! Invariants, the first two of resident engines only: a sequence's logits have equal bits however its prompt is cut into chunks, whatever
 //! runs beside it, and whether its blocks were computed, reused or imported; a shared slot is never
@@ -36,6 +37,9 @@ mod worker;
 
 pub use api::{Engine, EngineError, Health, Job};
 pub use embedded::{Embedded, EmbeddedConfig};
-pub use guest::{Endpoint, Guest, GuestConfig, Server, ServerError};
+pub use guest::{
+    Endpoint, Guest, GuestConfig, GuestKind, Launch, Launcher, Opened, Place, Server, ServerError,
+    Settings,
+};
 pub use mock_engine::{MockConfig, MockEngine, ScriptError, Scripts, Timing};
 pub use pool::storage_namespace;

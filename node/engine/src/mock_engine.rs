@@ -89,6 +89,7 @@ impl MockConfig {
             storage: self.storage(),
             slots,
             context: u32::try_from(context).unwrap_or(u32::MAX),
+            owns_kv: false,
         };
         let vocabulary = u32::try_from(model.config().vocab).unwrap_or(u32::MAX);
         let stop = model.stop_tokens().first().copied().unwrap_or_default();

@@ -195,6 +195,7 @@ impl Worker {
             Command::Op(EngineOp::Export { op, from, to }) => {
                 self.exports.push_back(Export { op, from, to });
             }
+            Command::Op(EngineOp::Discard(_)) => {}
             Command::Op(EngineOp::Missed { lease, index }) => match self.schedule.find(lease) {
                 Some(sequence) => sequence.missed(index as usize),
                 None => {

@@ -36,6 +36,7 @@ fn main() {
         storage: storage_namespace(BLOCK as u32, 64),
         slots: BATCH * 600,
         context: 32_768,
+        owns_kv: false,
     };
     let mut config = Config::new(spec, 50_000, Token(0));
     config.max_batch = BATCH;

@@ -82,7 +82,7 @@ pub struct Name {
     /// `org/name`.
     pub repo: String,
     /// Branch, tag or commit.
-    revision: String,
+    pub revision: String,
     /// A GGUF file in it.
     file: Option<String>,
     /// Whether safetensors files are wanted.

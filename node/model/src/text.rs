@@ -55,6 +55,16 @@ impl ModelText {
     }
 
     /// The served name by default: the file's stem or the folder's name.
+    pub fn name_of(path: &Path) -> String {
+        if let Some(split) = path.file_name().and_then(|name| SplitName::parse(name.to_str()?)) {
+            return split.model.to_owned();
+        }
+        let full = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let name = if full.is_file() { full.file_stem() } else { full.file_name() };
+        name.map_or_else(|| "model".to_owned(), |name| name.to_string_lossy().into_owned())
+    }
+
+    /// See [`Self::name_of`].
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -163,7 +173,7 @@ impl Parts {
         digest.update(self.templates.default.as_deref().unwrap_or_default().as_bytes());
         let tokenizer = *digest.finalize().as_bytes();
         Ok(ModelText {
-            name: name(path),
+            name: ModelText::name_of(path),
             processor: Arc::new(Processor::new(self.tokenizer, template, stop_tokens)),
             tokenizer_file: self.tokenizer_file.map(Arc::from),
             routing: RoutingNamespace {
@@ -191,15 +201,6 @@ pub(crate) fn gguf_at(path: &Path) -> Result<Option<PathBuf>, ModelError> {
         _ => ModelError::read(path, e),
     })?;
     if meta.is_file() { Ok(Some(path.to_owned())) } else { lone_gguf(path) }
-}
-
-fn name(path: &Path) -> String {
-    if let Some(split) = path.file_name().and_then(|name| SplitName::parse(name.to_str()?)) {
-        return split.model.to_owned();
-    }
-    let full = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let name = if full.is_file() { full.file_stem() } else { full.file_name() };
-    name.map_or_else(|| "model".to_owned(), |name| name.to_string_lossy().into_owned())
 }
 
 /// The GGUF file of a folder that has no `config.json`, or an error that says what is missing.

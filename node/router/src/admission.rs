@@ -15,6 +15,11 @@
 //! with [`Refusal::Busy`]; a newcomer is refused itself unless it is of a higher class. One request
 //! larger than the token bound may wait alone.
 //!
+//! **Prefills.** A guest engine queues what it cannot run yet, where it can no longer be reordered.
+//! So with [`Config::prefill_tokens`] only about one step's work is admitted beyond the requests
+//! that have their first token: 32 short prompts, and long ones up to that many tokens. Short and
+//! long prompts do not wait for each other, and a long one counts as a quarter of the limit at most.
+//!
 //! **Running alone.** When it is the turn of an [`Arrival::alone`], nobody is admitted until the
 //! engine is empty, and nobody else until it has ended.
 
@@ -32,8 +37,10 @@ mod tests;
 /// Settings of a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Config {
-    /// Requests that may run at once. For a guest engine: what it runs plus one step.
+    /// Requests that may run at once.
     pub window: u32,
+    /// See the module's documentation; 0 is no limit.
+    pub prefill_tokens: u32,
     /// Requests that may wait.
     pub max_waiting: usize,
     /// Uncached prompt tokens that may wait.
@@ -52,6 +59,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             window: 16,
+            prefill_tokens: 0,
             max_waiting: 256,
             max_waiting_tokens: 2_000_000,
             ageing: Span::secs(1),
@@ -66,6 +74,8 @@ impl Default for Config {
 pub enum In {
     /// A request wants to run.
     Arrive(Arrival),
+    /// An admitted request has its first token.
+    Started(RequestId),
     /// An admitted request has ended, in whatever way.
     Done(RequestId),
     /// The caller went away: forgotten if it waits, [`In::Done`] if it runs.
@@ -145,6 +155,9 @@ pub struct Queue {
     classes: BTreeMap<Class, RequestId>,
     waiting: BTreeMap<RequestId, Waiting>,
     running: BTreeMap<RequestId, Time>,
+    /// Those that run and have no token yet, and their sums for short and for long prompts.
+    prefills: BTreeMap<RequestId, u32>,
+    prefill_sums: [u32; 2],
     /// The one that runs must stay alone.
     alone: bool,
     tokens: u64,
@@ -163,6 +176,8 @@ impl Queue {
             classes: BTreeMap::new(),
             waiting: BTreeMap::new(),
             running: BTreeMap::new(),
+            prefills: BTreeMap::new(),
+            prefill_sums: [0; 2],
             alone: false,
             tokens: 0,
             arrivals: 0,
@@ -219,20 +234,46 @@ impl Queue {
         true
     }
 
+    /// What a prompt counts as against [`Config::prefill_tokens`].
+    fn weight(&self, uncached: u32) -> u32 {
+        uncached.clamp(self.config.prefill_tokens / 32, self.config.prefill_tokens / 4)
+    }
+
+    fn prefill_sum(&mut self, weight: u32) -> &mut u32 {
+        let [short, long] = &mut self.prefill_sums;
+        if weight > self.config.prefill_tokens / 32 { long } else { short }
+    }
+
+    /// The first in order whose prefill has room.
+    fn next(&self) -> Option<Arrival> {
+        let limit = self.config.prefill_tokens;
+        let [short, long] = self.prefill_sums.map(|sum| limit == 0 || sum < limit);
+        let mut waiting = self.order.values().filter_map(|id| Some(self.waiting.get(id)?.arrival));
+        waiting.find(|next| next.alone || if next.uncached > limit / 32 { long } else { short })
+    }
+
     fn admit(&mut self, now: Time, outbox: &mut Vec<Out>) {
         while self.running.len() < self.config.window as usize
-            && let Some((_, id)) = self.order.first_key_value()
+            && let Some(Arrival { id, alone, uncached, .. }) = self.next()
         {
-            let id = *id;
-            let alone = self.waiting.get(&id).is_some_and(|entry| entry.arrival.alone);
             if (alone || self.alone) && !self.running.is_empty() {
                 return;
             }
             self.alone = alone;
             self.take(id);
             self.running.insert(id, now);
+            if let weight @ 1.. = self.weight(uncached) {
+                self.prefills.insert(id, weight);
+                *self.prefill_sum(weight) += weight;
+            }
             self.stats.admitted += 1;
             outbox.push(Out::Admit(id));
+        }
+    }
+
+    fn end_prefill(&mut self, id: RequestId) {
+        if let Some(weight) = self.prefills.remove(&id) {
+            *self.prefill_sum(weight) -= weight;
         }
     }
 
@@ -264,6 +305,7 @@ impl Queue {
         let Some(since) = self.running.remove(&id) else {
             return;
         };
+        self.end_prefill(id);
         let took = now.since(since).as_ms();
         self.runs_ms = if self.runs_ms > 0.0 { self.runs_ms * 0.9 + took * 0.1 } else { took };
         self.admit(now, outbox);
@@ -294,6 +336,10 @@ impl Machine for Queue {
     fn handle(&mut self, now: Time, input: In, outbox: &mut Vec<Out>) {
         match input {
             In::Arrive(arrival) => self.arrive(now, arrival, outbox),
+            In::Started(id) => {
+                self.end_prefill(id);
+                self.admit(now, outbox);
+            }
             In::Done(id) => self.done(now, id, outbox),
             In::Cancel(id) => {
                 if self.take(id) {

@@ -18,7 +18,7 @@ pub struct Offer<'a> {
 /// Indexes into the offers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
-    /// The offers of each listed model: this node's own model first, the others by name.
+    /// The offers of each listed model: this node's own first and in their order, the others by name.
     pub listed: Vec<Vec<usize>>,
     /// Offers with engines whose name another model has.
     pub hidden: Vec<usize>,
@@ -34,9 +34,10 @@ pub fn list(offers: &[Offer<'_>]) -> Listing {
         let Some((_, best)) = rivals.first() else { continue };
         let (same, others): (Vec<_>, Vec<_>) =
             rivals.iter().partition(|(_, offer)| offer.routing == best.routing);
-        let place = if best.own { 0 } else { listing.listed.len() };
-        listing.listed.insert(place, same.iter().map(|(at, _)| *at).collect());
+        listing.listed.push(same.iter().map(|(at, _)| *at).collect());
         listing.hidden.extend(others.iter().filter(|(_, o)| o.engines > 0).map(|(at, _)| at));
     }
+    let own = |at: &usize| offers.get(*at).is_some_and(|offer| offer.own);
+    listing.listed.sort_by_key(|same| same.first().copied().filter(own).unwrap_or(usize::MAX));
     listing
 }

@@ -6,6 +6,7 @@ use crate::mail::{Mail, Timer};
 use crate::scenario::{Faults, Scenario, ScenarioError};
 use crate::world::World;
 use kvstore::In;
+use protocol::block::StorageId;
 use protocol::block::{BlockKey, SlotId, SlotRef};
 use protocol::disk::{DiskBlock, DiskEvent, DiskOp, DiskRead};
 use protocol::op::OpId;
@@ -267,7 +268,7 @@ impl World {
             }
         }
         self.watch_disk_event(h, &event);
-        self.mail(h, Mail::Store(Box::new(In::Disk(event))));
+        self.mail(h, Mail::Store(Box::new(In::Disk(StorageId::default(), event))));
     }
 
     /// Gives up a failing disk, as the tier's warden does, and tries it again later.

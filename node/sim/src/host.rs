@@ -196,6 +196,7 @@ pub(crate) fn spec(scenario: &Scenario, engine: EngineId) -> EngineSpec {
         storage: mock::storage_namespace(c.block_tokens, u64::from(c.block_bytes)),
         slots: c.engine_slots,
         context: c.context,
+        owns_kv: false,
     }
 }
 

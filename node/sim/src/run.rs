@@ -109,6 +109,7 @@ impl World {
         let engine = run::Engine {
             context: report.context,
             owns_kv: false,
+            shares_kv: true,
             load: forwarded.then_some(report.load),
             draining: live.drains_until.is_some(),
             key,
@@ -171,7 +172,7 @@ impl World {
                 }
                 (Out::Store(input), _) => self.mail(h, Mail::Store(Box::new(input))),
                 (Out::Submit(Kv::Slots(grant)), _) => self.submit(h, ticket, grant),
-                (Out::Submit(Kv::Own { .. }), _) => {
+                (Out::Submit(Kv::Own(_)), _) => {
                     self.watch.found("slots", h, "a job has no lease");
                 }
                 (Out::Abort, _) => {

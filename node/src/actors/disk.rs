@@ -2,6 +2,7 @@
 //! concerns them.
 
 use crate::node::Node;
+use protocol::block::StorageId;
 use protocol::disk::{DiskEvent, DiskRead};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,20 +27,28 @@ impl Ear for Node {
 }
 
 /// Runs until the tier is gone.
-pub(crate) async fn run(node: Arc<impl Ear>, mut events: mpsc::UnboundedReceiver<DiskEvent>) {
+pub(crate) async fn run(
+    node: Arc<impl Ear>,
+    storage: StorageId,
+    mut events: mpsc::UnboundedReceiver<DiskEvent>,
+) {
     while let Some(event) = events.recv().await {
-        pass_on(&*node, event);
+        pass_on(&*node, storage, event);
     }
 }
 
 /// Tells the block manager what the tier has told by now: what it holds, before the first request.
-pub(crate) fn pass_on_all(node: &impl Ear, events: &mut mpsc::UnboundedReceiver<DiskEvent>) {
+pub(crate) fn pass_on_all(
+    node: &impl Ear,
+    storage: StorageId,
+    events: &mut mpsc::UnboundedReceiver<DiskEvent>,
+) {
     while let Ok(event) = events.try_recv() {
-        pass_on(node, event);
+        pass_on(node, storage, event);
     }
 }
 
-fn pass_on(node: &impl Ear, event: DiskEvent) {
+fn pass_on(node: &impl Ear, storage: StorageId, event: DiskEvent) {
     match &event {
         DiskEvent::Found(blocks) => tracing::info!(blocks = blocks.len(), "NVMe tier in use"),
         DiskEvent::Quarantined { reason } => {
@@ -54,18 +63,18 @@ fn pass_on(node: &impl Ear, event: DiskEvent) {
         }
         DiskEvent::Read { .. } | DiskEvent::Written { .. } => {}
     }
-    node.tell(kvstore::In::Disk(event));
+    node.tell(kvstore::In::Disk(storage, event));
 }
 
 /// Waits, within bounds, until what was to be written is.
 pub(crate) async fn flush(node: &Node) {
     let written = async {
-        while let Some(stats) = crate::status::store_stats(node).await {
+        let is_busy = |stats: &kvstore::Stats| {
             let counted = &stats.counters;
-            let answered = counted.nvme_written + counted.nvme_write_failed;
-            if stats.nvme_waiting == 0 && counted.nvme_writes == answered {
-                return;
-            }
+            stats.nvme_waiting > 0
+                || counted.nvme_writes != counted.nvme_written + counted.nvme_write_failed
+        };
+        while crate::status::store_stats(node).await.iter().any(is_busy) {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     };

@@ -29,8 +29,8 @@ pub(crate) type Starter = Arc<dyn Fn() -> Result<Started, Fault> + Send + Sync>;
 pub(crate) struct Started {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) events: mpsc::Receiver<EngineEvent>,
-    /// Requests that it runs at once.
-    pub(crate) window: u32,
+    /// How much it is given at once.
+    pub(crate) admission: router::admission::Config,
 }
 
 /// Puts an engine into service at once. The future keeps it there, and never ends.
@@ -58,7 +58,7 @@ pub(crate) fn supervise(
                 let (starter, tried) = (starter.clone(), node.clock.now());
                 let why = match tokio::task::spawn_blocking(move || starter()).await {
                     Ok(Ok(started)) => break started,
-                    Ok(Err(fault)) => fault.message().to_owned(),
+                    Ok(Err(fault)) => format!("{}; {}", fault.message(), fault.help()),
                     Err(panic) => panic.to_string(),
                 };
                 wait = Backoff::after_failed_start(node.clock.now().since(tried));
@@ -78,9 +78,9 @@ pub(crate) fn supervise(
 
 /// Begins a life at once. The future says why it ended.
 fn serve(node: Arc<Node>, started: Started) -> impl Future<Output = String> {
-    let Started { engine, events, window } = started;
+    let Started { engine, events, admission } = started;
     let (release, releases) = mpsc::unbounded_channel();
-    let life = Arc::new(Life::new(engine, Queue::new(window, node.clock), release, &node.stop));
+    let life = Arc::new(Life::new(engine, Queue::new(admission, node.clock), release, &node.stop));
     node.engines.up(life.clone());
     async move {
         let relay = Relay {

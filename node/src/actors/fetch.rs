@@ -27,7 +27,8 @@ pub(crate) trait Ground: Send + Sync + 'static {
 impl Ground for Node {
     fn fetch(&self, op: FetchOp, progress: mpsc::Sender<(usize, Fetched)>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some(pool) = self.dram.clone() else { return };
+            let pool = op.blocks.first().and_then(|(key, _)| self.dram.get(&key.storage));
+            let Some(pool) = pool.cloned() else { return };
             let addresses = self.roster.addresses(&op.from);
             let deadline = self.clock.instant(op.deadline);
             self.transfer.fetch(op, &addresses, pool, deadline, progress).await;

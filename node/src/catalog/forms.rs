@@ -24,7 +24,8 @@ impl Forms {
                 model,
                 forms,
                 "nodes serve this model with different block layouts, so they share no KV \
-                 blocks (the engine, its block_tokens and its KV data type must match)"
+                 blocks (the engine, its block_tokens and its KV data type must match; for vLLM also \
+                 its version, attention backend, tensor-parallel size and weights)"
             );
         }
     }

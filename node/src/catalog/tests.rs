@@ -55,8 +55,16 @@ fn view(node: u8, state: MemberState, cards: &[&ModelCard]) -> (NodeId, MemberVi
 
 fn catalog(own: bool) -> Catalog {
     let model = Model::builtin().unwrap();
-    let own = own.then(|| Own::new(&model, ("own", &["mine".into()]), Format::Hermes, 500, 3));
-    Catalog::new(own, std::path::Path::new("/nonexistent"), false)
+    let own = own.then(|| {
+        Own::new(
+            EngineId(0),
+            model.card("own", &["mine".into()], "hermes"),
+            model.processor().clone(),
+            500,
+            3,
+        )
+    });
+    Catalog::new(own.into_iter().collect(), std::path::Path::new("/nonexistent"), false)
 }
 
 fn names(catalog: &Catalog) -> Vec<(String, u32)> {
@@ -193,7 +201,7 @@ fn only_other_models_are_news() {
 #[test]
 fn other_nodes_get_what_they_need_by_name() {
     let catalog = catalog(true);
-    let bytes = catalog.blob(&catalog.own_card()).unwrap();
+    let bytes = catalog.blob(&catalog.own[0].card).unwrap();
     let card: ModelCard = protocol::wire::decode(&bytes).unwrap();
     assert_eq!(card.name, "own");
     assert_eq!(BlobDigest::of(&catalog.blob(&card.tokenizer).unwrap()), card.tokenizer);

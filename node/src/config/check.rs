@@ -99,28 +99,8 @@ impl Config {
 
     fn check_choices(&self) -> Result<(), Fault> {
         let usage = |message: String, help: &str| Err(Fault::usage(message, help));
-        match self.engine.kind.as_str() {
-            "embedded" | "openai" | "mock" | "none" => {}
-            kind @ ("vllm" | "sglang") => {
-                return usage(
-                    format!("the engine {kind:?} is not supported by this version"),
-                    "start its server yourself, and use --engine openai --engine-url URL",
-                );
-            }
-            other => {
-                return usage(
-                    format!("unknown engine {other:?}"),
-                    "use --engine embedded, openai, mock or none",
-                );
-            }
-        }
-        self.engine.server()?;
         if let Err(error) = self.placement.policy.parse::<router::Policy>() {
             return usage(error.to_string(), "choose one of the policies named above");
-        }
-        let format = self.engine.format.as_str();
-        if let (false, Err(error)) = (format.is_empty(), format.parse::<frontend::Format>()) {
-            return usage(error.to_string(), "leave engine.format empty to detect it");
         }
         if !matches!(self.log.format.as_str(), "text" | "json") {
             return usage(
@@ -159,19 +139,6 @@ impl Config {
                 "seconds of silence after which a connection is closed; 60 is the default",
             );
         }
-        if self.engine.served_name.len() > 256 {
-            return usage(
-                "engine.served_name has more than 256 bytes".into(),
-                "give the model a shorter name, or none to use its own",
-            );
-        }
-        let bad = |name: &&String| name.is_empty() || name.len() > 256;
-        if let Some(alias) = self.engine.aliases.iter().find(bad) {
-            return usage(
-                format!("engine.aliases: {alias:?} is not a name of 1 to 256 bytes"),
-                "list the other names that clients may ask for the model by",
-            );
-        }
         if !(1..=720).contains(&self.http.responses_h) {
             return usage(
                 format!("http.responses_h = {} is not from 1 to 720", self.http.responses_h),
@@ -190,14 +157,6 @@ impl Config {
                 "leave the key out to use its default; nvme.mib = 0 turns the tier off",
             );
         }
-        if self.engine.threads == 0 || self.engine.max_batch == 0 || self.engine.prefill_chunk == 0
-        {
-            return usage(
-                "engine.threads, engine.max_batch and engine.prefill_chunk must be at least 1"
-                    .into(),
-                "leave a key out to use its default",
-            );
-        }
-        self.engine.mock.check()
+        self.engine.check()
     }
 }

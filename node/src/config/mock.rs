@@ -1,6 +1,5 @@
 //! `[engine.mock]`: settings of the mock engine.
 
-use super::EngineConfig;
 use crate::fault::Fault;
 use engine::Timing;
 use serde::Deserialize;
@@ -97,12 +96,5 @@ impl MockSettings {
     /// The timing with the factor of `speedup`.
     pub(crate) fn timing(&self) -> Timing {
         Timing { speedup_ratio: self.timing.speedup_ratio * self.speedup, ..self.timing }
-    }
-}
-
-impl EngineConfig {
-    /// Whether the engine is the mock one.
-    pub(crate) fn is_mock(&self) -> bool {
-        self.kind == "mock"
     }
 }

@@ -57,14 +57,31 @@ fn checks_refuse_what_cannot_work() {
     };
     refuses(|c| c.http.listen = SocketAddr::from(([0, 0, 0, 0], 80)), "API keys");
     refuses(|c| c.cluster.listen = SocketAddr::from(([0, 0, 0, 0], 80)), "reach this node");
-    refuses(|c| c.engine.kind = "vlm".into(), "unknown engine");
+    refuses(|c| c.engine.0.clear(), "0 engines");
     refuses(|c| c.placement.policy = "kvv".into(), "kvv");
     refuses(|c| c.gossip.suspect_ms = 10, "gossip");
-    refuses(|c| c.engine.format = "hermit".into(), "qwen-coder");
-    refuses(|c| c.engine.threads = 0, "threads");
-    refuses(|c| c.engine.mock.speedup = 0.0, "speedup");
-    refuses(|c| c.engine.mock.block_tokens = 24, "block_tokens");
-    refuses(|c| c.engine.mock.max_batched_tokens = 8, "max_batched_tokens");
-    refuses(|c| c.engine.mock.timing.jitter = -1.0, "jitter");
+    refuses(|c| c.engine.0[0].format = "hermit".into(), "qwen-coder");
+    refuses(|c| c.engine.0[0].threads = 0, "threads");
+    refuses(|c| c.engine.0[0].mock.speedup = 0.0, "speedup");
+    refuses(|c| c.engine.0[0].mock.block_tokens = 24, "block_tokens");
+    refuses(|c| c.engine.0[0].mock.max_batched_tokens = 8, "max_batched_tokens");
+    refuses(|c| c.engine.0[0].mock.timing.jitter = -1.0, "jitter");
     refuses(|c| c.log.format = "xml".into(), "xml");
+}
+
+#[test]
+fn several_engines_keep_their_own_sections_and_name_their_mistakes() {
+    let text =
+        "[[engine]]\nkind = \"mock\"\n[[engine]]\nkind = \"vllm\"\n[engine.server]\nport = 9\n";
+    let engines = parse(text, Path::new("f.toml")).unwrap().engine.0;
+    assert_eq!(
+        engines.iter().map(|it| (it.is_mock(), it.server.port)).collect::<Vec<_>>(),
+        [(true, 0), (false, 9)]
+    );
+    for (from, to, words) in
+        [("port", "prot", "line 6"), ("port", "prot", "`port`"), ("vllm", "vlm", "unknown engine")]
+    {
+        let fault = parse(&text.replace(from, to), Path::new("f.toml")).unwrap_err().to_string();
+        assert!(fault.contains(words), "{fault}");
+    }
 }

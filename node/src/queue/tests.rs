@@ -6,7 +6,7 @@ fn enter(queue: &Queue, id: u128, priority: i32) -> (Ticket, oneshot::Receiver<T
 
 #[test]
 fn leaving_lets_the_next_one_in() {
-    let queue = Queue::new(1, Clock::start());
+    let queue = Queue::new(admission::Config { window: 1, ..Default::default() }, Clock::start());
     let (first, mut turn) = enter(&queue, 1, 0);
     assert_eq!(turn.try_recv(), Ok(Ok(())));
     let (_second, mut later) = enter(&queue, 2, 0);
@@ -21,7 +21,7 @@ fn leaving_lets_the_next_one_in() {
 
 #[test]
 fn a_caller_that_goes_away_gives_its_place_up() {
-    let queue = Queue::new(1, Clock::start());
+    let queue = Queue::new(admission::Config { window: 1, ..Default::default() }, Clock::start());
     let running = enter(&queue, 1, 0);
     drop(enter(&queue, 2, 0));
     assert!(queue.lock().waiting.is_empty());
@@ -33,7 +33,7 @@ fn a_caller_that_goes_away_gives_its_place_up() {
 
 #[test]
 fn beyond_its_limit_the_queue_refuses_at_once() {
-    let queue = Queue::new(1, Clock::start());
+    let queue = Queue::new(admission::Config { window: 1, ..Default::default() }, Clock::start());
     let most = admission::Config::default().max_waiting as u128;
     let _all: Vec<_> = (0..=most).map(|id| enter(&queue, id, 0)).collect();
     let (_ticket, mut turn) = enter(&queue, most + 1, 0);

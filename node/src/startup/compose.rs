@@ -16,7 +16,9 @@ use crate::membership::{KnownMember, Membership, Roster};
 use crate::node::Node;
 use crate::rim;
 use crate::switchboard::{Machines, Switchboard};
+use protocol::block::StorageId;
 use protocol::machine::Machine;
+use protocol::op::EngineSpec;
 use protocol::time::Span;
 use ractor::{Actor, ActorRef};
 use std::collections::BTreeMap;
@@ -37,6 +39,7 @@ use zeroize::Zeroizing;
 mod disk;
 mod engines;
 mod guest;
+mod resident;
 mod tasks;
 
 /// Frames of peers that may wait for the gossip machine; more wait in the rim.
@@ -50,20 +53,23 @@ fn internal(error: impl std::fmt::Display) -> Fault {
     Fault::new(error, "this is a bug; please report it with the log")
 }
 
-/// The model and the engine, read and started; nothing with the engine `none`.
+/// The models and the engines, read and started; nothing with the engine `none`.
 #[derive(Default)]
 struct Served {
-    model: Option<Own>,
-    dram: Option<Arc<kernels::Pool>>,
+    models: Vec<Own>,
     engines: Vec<(Started, Starter)>,
-    disk: Option<disk::Started>,
+    /// Why the others did not start.
+    absent: Vec<String>,
+    launchers: Vec<Arc<engine::Launcher>>,
+    dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
+    disks: BTreeMap<StorageId, disk::Started>,
 }
 
 /// The machines, not yet running.
 struct Built {
     gossip: gossip::Gossip,
     router: router::Router,
-    store: kvstore::Store,
+    store: kvstore::Stores,
     state: state::State,
 }
 
@@ -73,21 +79,7 @@ fn build_machines(
     served: &Served,
     clock: Clock,
 ) -> Result<(Built, Context), Fault> {
-    let specs: Vec<_> =
-        served.engines.iter().map(|(first, _)| first.engine.spec().clone()).collect();
-    let block_tokens = specs.first().map_or(16, |spec| spec.storage.block_tokens);
-    let store = kvstore::Store::new(kvstore::Config {
-        keypair: home.keypair.clone(),
-        incarnation: home.incarnation,
-        engines: specs,
-        dram_slots: served.dram.as_ref().map_or(0, |pool| pool.slots()),
-        dram_slot_bytes: served.dram.as_ref().map_or(0, |pool| pool.slot_bytes() as u64),
-        nvme_slots: served.disk.as_ref().map_or(0, |(tier, _)| tier.slots()),
-        buggify: None,
-        decode_batch: 16 / block_tokens.clamp(1, 16),
-        limits: kvstore::Limits::default(),
-    })
-    .map_err(internal)?;
+    let store = stores(home, served).map_err(internal)?;
     let settings = &home.config.gossip;
     let mut config = gossip::Config::new(
         home.keypair.clone(),
@@ -116,6 +108,32 @@ fn build_machines(
     let config = state::Config::new(home.node(), home.incarnation);
     let state = state::State::new(config, clock.now(), kept);
     Ok((Built { gossip, router, store, state }, requests))
+}
+
+/// A store for each storage namespace, and an empty one for a node without engines.
+fn stores(home: &Home, served: &Served) -> Result<kvstore::Stores, kvstore::ConfigError> {
+    let mut namespaces: BTreeMap<StorageId, Vec<EngineSpec>> = BTreeMap::new();
+    for spec in served.engines.iter().map(|(first, _)| first.engine.spec()) {
+        namespaces.entry(spec.storage.id()).or_default().push(spec.clone());
+    }
+    if namespaces.is_empty() {
+        namespaces.insert(StorageId::default(), Vec::new());
+    }
+    kvstore::Stores::new(namespaces.into_iter().map(|(storage, engines)| {
+        let block_tokens = engines.first().map_or(16, |spec| spec.storage.block_tokens);
+        let dram = served.dram.get(&storage);
+        kvstore::Config {
+            keypair: home.keypair.clone(),
+            incarnation: home.incarnation,
+            engines,
+            dram_slots: dram.map_or(0, |pool| pool.slots()),
+            dram_slot_bytes: dram.map_or(0, |pool| pool.slot_bytes() as u64),
+            nvme_slots: served.disks.get(&storage).map_or(0, |(tier, _)| tier.slots()),
+            buggify: None,
+            decode_batch: 16 / block_tokens.clamp(1, 16),
+            limits: kvstore::Limits::default(),
+        }
+    }))
 }
 
 fn placement_params(home: &Home) -> router::Params {
@@ -220,7 +238,8 @@ pub(super) async fn run(
         requests: Arc::new(requests),
         dram: served.dram,
         engines,
-        catalog: Catalog::new(served.model, &home.config.node.data_dir.join("cards"), others),
+        absent_engines: served.absent,
+        catalog: Catalog::new(served.models, &home.config.node.data_dir.join("cards"), others),
         engine_mail: Arc::new(Semaphore::new(actors::engine::EVENTS_MAX)),
         gossip_mail: Arc::new(Semaphore::new(GOSSIP_MAIL_MAX)),
         state_mail: Arc::new(Semaphore::new(STATE_MAIL_MAX)),
@@ -251,10 +270,10 @@ pub(super) async fn run(
         store: spawn(built.store, Effect::Store, &board, clock).await?,
         state: spawn(built.state, Effect::State, &board, clock).await?,
     });
-    if let Some((tier, mut told)) = served.disk {
-        board.connect_disk(tier);
-        actors::disk::pass_on_all(&*node, &mut told);
-        tokio::spawn(actors::disk::run(node.clone(), told));
+    for (storage, (tier, mut told)) in served.disks {
+        board.disks().insert(storage, tier);
+        actors::disk::pass_on_all(&*node, storage, &mut told);
+        tokio::spawn(actors::disk::run(node.clone(), storage, told));
     }
     host.speak_for(&node);
     let search =
@@ -278,7 +297,8 @@ pub(super) async fn run(
         node.membership().cluster()
     );
     until_stopped(&node, signals).await;
-    stop(&node, rim_task, writer).await
+    let engines = futures::future::join_all(served.launchers.iter().map(|it| it.stop()));
+    tokio::join!(stop(&node, rim_task, writer), engines).0
 }
 
 fn bind_transfer(
@@ -341,11 +361,8 @@ async fn stop(
         tracing::warn!("some requests did not finish in time and were cancelled");
     }
     node.transfer.close().await;
-    let disk = node.board.disk();
-    if disk.is_some() {
-        actors::disk::flush(node).await;
-        node.board.disconnect_disk();
-    }
+    actors::disk::flush(node).await;
+    let disks = std::mem::take(&mut *node.board.disks());
     if let Some(machines) = node.board.machines() {
         machines.gossip.stop(None);
         machines.router.stop(None);
@@ -355,8 +372,8 @@ async fn stop(
     rim_task.abort();
     node.board.disconnect_records();
     let _ = tokio::task::spawn_blocking(move || writer.join()).await;
-    // Its threads end, and the last removals become durable.
-    let _ = tokio::task::spawn_blocking(move || drop(disk)).await;
+    // Their threads end, and the last removals become durable.
+    let _ = tokio::task::spawn_blocking(move || drop(disks)).await;
     let fault = node.fault.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
     fault.map_or(Ok(()), Err)
 }

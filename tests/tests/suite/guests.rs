@@ -125,7 +125,7 @@ async fn a_server_that_fails_every_request_is_gone_around_reported_and_its_key_i
     bench.secret("key", "hunter2");
     for status in [500, 503] {
         let mut bad = guest(&failing_server(&good.model, status).await, &files);
-        bad.config = format!("[engine.openai]\nkey_file = {:?}\n", bench.path("key"));
+        bad.config = format!("[engine.server]\nkey_file = {:?}\n", bench.path("key"));
         let cluster = Cluster::mixed(vec![bad, guest(&good.url(0, ""), &files)]).await;
         let failure = eventually("it is reported", async || {
             cluster.answer(&cluster.call(0, "Hello")).await;
@@ -148,7 +148,7 @@ async fn a_server_that_fails_every_request_is_gone_around_reported_and_its_key_i
 async fn mistakes_name_their_remedy() {
     let server = Cluster::start(&tiny(), vec![mock("")]).await;
     let (bench, url, nobody) = (Bench::new(), server.url(0, ""), crate::command::ports().0);
-    bench.file("other.toml", "[engine.openai]\nmodel = \"other\"\n");
+    bench.file("other.toml", "[engine.server]\nmodel = \"other\"\n");
     for (flags, code, words) in [
         ("--engine openai".to_owned(), 2, "--engine-url"),
         (format!("--engine-url {url}"), 2, "--engine openai"),

@@ -10,6 +10,11 @@ use std::time::{Duration, Instant};
 
 /// Longest wait for anything; the machine may be busy.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// The same for what may wait for a real vLLM to start.
+fn patience() -> Duration {
+    if std::env::var_os("DYNAMO_TEST_VLLM").is_some() { PATIENCE * 10 } else { PATIENCE }
+}
+
 /// Between two looks at a condition.
 const POLL: Duration = Duration::from_millis(20);
 
@@ -29,7 +34,7 @@ pub(crate) async fn eventually<T>(what: &str, mut probe: impl AsyncFnMut() -> Op
         if let Some(found) = probe().await {
             return found;
         }
-        assert!(started.elapsed() < PATIENCE, "{what}: not within {} s", PATIENCE.as_secs());
+        assert!(started.elapsed() < patience(), "{what}: not within {} s", patience().as_secs());
         tokio::time::sleep(POLL).await;
     }
 }
@@ -58,6 +63,7 @@ impl Cluster {
         options.model = model.map(|model| model.display().to_string());
         options.config = "[dram]\nmib = 160\n".into();
         options.per_node = nodes;
+        options.ready_within = patience() * 2;
         let fleet = Fleet::start(options).await.unwrap();
         let client = Client::new(PATIENCE * 3).unwrap();
         let model = eventually("node 0 lists a model", async || {

@@ -17,6 +17,7 @@ impl Store {
         let (inbound, parents) = self.inbound.uses();
         dram_holds.extend(parents);
         dram_holds.extend(self.reads.holds());
+        dram_holds.extend(self.leases.values().flat_map(|lease| &lease.lent));
         let (writing, nvme_holds, from_disk) = self.disk.uses();
         dram_holds.extend(from_disk);
         self.disk.tier.audit();
@@ -28,7 +29,7 @@ impl Store {
             state.tier.audit();
             let mut leased = Vec::new();
             let mut private = Vec::new();
-            for lease in &state.leases {
+            for lease in state.leases.iter().filter(|_| !state.spec.owns_kv) {
                 let lease = &self.leases[lease];
                 assert_eq!(lease.engine, *id);
                 for (index, block) in lease.blocks.iter().enumerate() {

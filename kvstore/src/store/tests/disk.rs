@@ -101,7 +101,7 @@ impl World {
             }
             other => panic!("{other:?} wants no answer"),
         };
-        self.give(In::Disk(event));
+        self.give(In::Disk(protocol::block::StorageId::default(), event));
     }
 
     /// The disk fails: what is under way fails, then all of it; or the word of it crosses what is
@@ -111,14 +111,17 @@ impl World {
             self.perform_disk(0, 2);
         }
         self.disk.sick = true;
-        self.give(In::Disk(DiskEvent::Quarantined { reason: "test".into() }));
+        self.give(In::Disk(
+            protocol::block::StorageId::default(),
+            DiskEvent::Quarantined { reason: "test".into() },
+        ));
     }
 
     /// The disk tells what it holds.
     pub(crate) fn tell_found(&mut self) {
         self.disk.sick = false;
         let found = self.disk.found();
-        self.give(In::Disk(DiskEvent::Found(found)));
+        self.give(In::Disk(protocol::block::StorageId::default(), DiskEvent::Found(found)));
     }
 
     /// What the store believes to be on disk is there.

@@ -215,18 +215,3 @@ fn what_arrives_after_its_parents_legal_end_is_dropped() {
     assert_eq!(world.store.stats().tiers[1].slots.free, 32);
     world.settle();
 }
-
-#[test]
-fn prompts_sent_to_an_engine_with_its_own_cache_replace_the_oldest_from_their_end() {
-    let mut world = World::new(Setup { slots: 10, dram: 0, ..Setup::default() });
-    let engine = protocol::id::EngineId(0);
-    let prompts = [prompt(1, 64), prompt(2, 64), prompt(3, 64)];
-    for sent in [0, 1, 0, 2] {
-        let prefix = world.keys(&prompts[sent]).iter().map(|key| key.prefix).collect::<Vec<_>>();
-        let input = In::Computed { engine, prefix: prefix.into() };
-        world.store.handle(world.now, input, &mut Vec::new());
-        world.store.audit_idle();
-    }
-    let tier = protocol::block::Tier::Engine(engine);
-    assert_eq!(prompts.map(|tokens| world.run(tier, &tokens)), [4, 2, 4]);
-}

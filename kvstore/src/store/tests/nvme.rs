@@ -190,7 +190,10 @@ fn a_sick_disk_is_left_alone_until_it_tells_what_it_holds() {
     // Also when the tier got operations while the word of its failure was on its way.
     world.disk.sick = true;
     let late = std::mem::take(&mut world.disk.pending);
-    world.give(In::Disk(DiskEvent::Quarantined { reason: "EIO".into() }));
+    world.give(In::Disk(
+        protocol::block::StorageId::default(),
+        DiskEvent::Quarantined { reason: "EIO".into() },
+    ));
     assert!(world.log.contains(&Out::Event(BlockEvent::Cleared { holder: Holder::Nvme })));
     assert_eq!((world.run(Name::Nvme, &tokens), world.counters().nvme_failed), (0, 6));
     assert!(!world.store.stats().nvme_online);
@@ -204,7 +207,7 @@ fn a_sick_disk_is_left_alone_until_it_tells_what_it_holds() {
             0 => protocol::disk::DiskRead::Verified(Box::new(world.signed(key))),
             _ => protocol::disk::DiskRead::Failed,
         };
-        world.give(In::Disk(DiskEvent::Read { op, result }));
+        world.give(In::Disk(protocol::block::StorageId::default(), DiskEvent::Read { op, result }));
     }
     assert_eq!((world.store.stats().operations, world.counters().stale), (0, 0));
     world.serve(&prompt(2, 100), 1);
@@ -271,7 +274,7 @@ fn what_is_found_and_cannot_be_used_is_forgotten() {
     next.store.disk = crate::disk::Disk::new(64, &Limits::default());
     next.disk = FakeDisk::new(64);
     next.disk.records = records.iter().take(3).cloned().collect();
-    let out = next.give(In::Disk(DiskEvent::Found(records)));
+    let out = next.give(In::Disk(protocol::block::StorageId::default(), DiskEvent::Found(records)));
     let forgotten = out.iter().filter(|out| matches!(out, Out::Disk(DiskOp::Forget { .. })));
     assert_eq!(forgotten.count(), 8);
     let c = next.counters();
@@ -452,7 +455,7 @@ fn a_digest_of_another_block_is_corrupt() {
     let digest = ContentDigest::of(b"x");
     let signed = SignedDigest::sign(&world.store.keypair, life, other, digest);
     let result = protocol::disk::DiskRead::Verified(Box::new(signed));
-    world.give(In::Disk(DiskEvent::Read { op, result }));
+    world.give(In::Disk(protocol::block::StorageId::default(), DiskEvent::Read { op, result }));
     assert_eq!((world.counters().nvme_corrupt, world.run(Name::Nvme, &tokens)), (1, 0));
     world.finish(grant.lease);
     world.settle();
@@ -470,6 +473,7 @@ fn configurations_that_cannot_work_are_refused() {
             storage,
             slots: 4,
             context: 64,
+            owns_kv: false,
         };
         let config = Config {
             keypair: Keypair::from_seed(&[7; 32]),

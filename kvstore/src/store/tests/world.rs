@@ -50,6 +50,7 @@ impl World {
             storage: storage.clone(),
             slots: setup.slots,
             context: 4096,
+            owns_kv: false,
         };
         let config = Config {
             keypair: Keypair::from_seed(&[7; 32]),
@@ -198,6 +199,7 @@ impl World {
                 self.dram.name(*from);
                 self.engine_ops.push((engine, op));
             }
+            EngineOp::Discard(_) => panic!("nothing was staged"),
             EngineOp::Missed { lease, index } => {
                 let seq = self.seqs.get_mut(lease).expect("a miss for an unknown sequence");
                 assert!(seq.submitted, "an operation before its sequence");

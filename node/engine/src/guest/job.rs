@@ -1,20 +1,29 @@
 //! One job on a server. Closing the connection aborts it there.
 
+use super::cache::Placement;
+use super::connector::LoanId;
+use super::dialect::Call;
 use super::reply::{self, Reply};
-use super::server::{self, Dialect, SILENCE_MAX, cause};
-use super::{Shared, request};
+use super::server::{self, cause};
+use super::{Shared, lock};
 use crate::api::{Health, Job};
 use crate::meter::Step;
-use protocol::event::{EngineLoad, INDEX_GRANULE};
+use protocol::event::EngineLoad;
 use protocol::hash::Token;
+use protocol::op::OwnKv;
 use protocol::prompt::{Finish, FinishReason, PromptSources, Refusal, Started, StreamItem};
 use protocol::time::Span;
-use reqwest::{Method, Response, StatusCode};
-use serde_json::Value;
+use reqwest::{Method, Response};
 use std::sync::Arc;
-use std::time::Instant;
-use tokio::sync::mpsc::Sender;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::timeout;
+
+/// While a client does not read, the engine is taken to make progress so often.
+const BLOCKED_EVERY: Duration = Duration::from_millis(100);
+/// Longest wait for the body of an error.
+const ERROR_WITHIN: Duration = Duration::from_secs(10);
 
 /// Why a job ends without an answer.
 enum Trouble {
@@ -28,142 +37,248 @@ fn broke(error: &reqwest::Error) -> Trouble {
     if error.is_connect() { Trouble::Refused(Refusal::Gone) } else { Trouble::Broke(Refusal::Gone) }
 }
 
-fn silent() -> Trouble {
-    let why = format!("its server sent nothing for {} s", SILENCE_MAX.as_secs());
-    Trouble::Refused(Refusal::Failed(why))
-}
-
 /// A job while it counts in the engine's load.
-struct Running {
+pub(super) struct Running {
     shared: Arc<Shared>,
     job: Job,
+    kv: OwnKv,
+    placement: Placement,
+    loan: Option<LoanId>,
     prompt_tokens: u32,
-    /// Tokens of the prompt that the server is believed not to have.
+    /// Tokens of the prompt that the server is expected to compute.
     uncached: u32,
     sent: Instant,
     first: Option<Instant>,
     tokens: u32,
 }
 
-/// Runs a job to its end. `cached` tokens of its prompt are believed to be in the server's cache.
-pub(super) async fn run(shared: Arc<Shared>, job: Job, body: Value, cached: u32) {
-    let (sink, prompt_tokens) = (job.sink.clone(), job.prompt.len() as u32);
-    let (uncached, sent) = (prompt_tokens.saturating_sub(cached), Instant::now());
-    let mut running =
-        Running { shared, job, prompt_tokens, uncached, sent, first: None, tokens: 0 };
-    running.count(u32::saturating_add);
-    let work = async {
-        let last = match running.stream(body, &sink).await {
-            Ok(finish) => StreamItem::Finished(finish),
-            Err(Trouble::Refused(refusal)) => StreamItem::Failed(refusal),
-            Err(Trouble::Broke(refusal)) => {
-                StreamItem::Failed(match running.shared.check().await {
-                    Health::Healthy => refusal,
-                    Health::Sick { reason } | Health::Died { reason } => Refusal::Crashed(reason),
-                })
-            }
-        };
-        match &last {
-            StreamItem::Failed(Refusal::TooLong { .. } | Refusal::Unsupported(_)) => {}
-            StreamItem::Failed(refusal) => running.shared.failed(refusal),
-            _ => running.shared.state().failures = 0,
-        }
-        let _ = sink.send(last).await;
-    };
-    tokio::select! {
-        () = work => {}
-        () = sink.closed() => {}
-    }
-    running.count(u32::saturating_sub);
-}
-
 impl Running {
+    /// From now on the block manager's operations for the job are understood.
+    pub(super) fn new(shared: Arc<Shared>, mut job: Job, mut kv: OwnKv) -> Self {
+        let prompt_tokens = job.prompt.len() as u32;
+        let placement = lock(&shared.cache).place(&kv, &job.prompt);
+        let connector = shared.connector.as_ref().zip(kv.loan.take());
+        let loan = connector.map(|(connector, grant)| connector.lend(&mut job, &kv, grant));
+        let (uncached, sent) = (prompt_tokens.saturating_sub(kv.cached), Instant::now());
+        let running = Self {
+            shared,
+            job,
+            kv,
+            placement,
+            loan,
+            prompt_tokens,
+            uncached,
+            sent,
+            first: None,
+            tokens: 0,
+        };
+        running.count(u32::saturating_add);
+        running
+    }
+
+    /// Runs the job to its end.
+    pub(super) async fn run(mut self) {
+        let sink = self.job.sink.clone();
+        let work = async {
+            let last = match self.stream().await {
+                Ok(finish) => StreamItem::Finished(finish),
+                Err(Trouble::Refused(refusal)) => StreamItem::Failed(refusal),
+                Err(Trouble::Broke(refusal)) => {
+                    StreamItem::Failed(match self.shared.check().await {
+                        Health::Healthy => refusal,
+                        Health::Sick { reason } | Health::Died { reason } => {
+                            Refusal::Crashed(reason)
+                        }
+                    })
+                }
+            };
+            match &last {
+                StreamItem::Failed(Refusal::TooLong { .. } | Refusal::Unsupported(_)) => {}
+                StreamItem::Failed(refusal) => self.shared.failed(refusal),
+                _ => lock(&self.shared.state).failures = 0,
+            }
+            self.send(last).await;
+        };
+        tokio::select! {
+            () = work => {}
+            () = sink.closed() => {}
+        }
+        self.count(u32::saturating_sub);
+        lock(&self.shared.cache).leave(&self.placement);
+        if let Some((connector, loan)) = self.shared.connector.as_ref().zip(self.loan) {
+            connector.job_ended(loan);
+        }
+    }
+
     /// Adds itself to the load, or takes itself away.
     fn count(&self, change: fn(u32, u32) -> u32) {
-        let mut state = self.shared.state();
+        let mut state = lock(&self.shared.state);
         let EngineLoad { running, prefill_tokens, active_blocks, .. } = &mut state.load;
         *running = change(*running, 1);
         *prefill_tokens =
             change(*prefill_tokens, if self.first.is_none() { self.uncached } else { 0 });
-        *active_blocks = change(*active_blocks, self.prompt_tokens.div_ceil(INDEX_GRANULE));
+        let blocks = self.prompt_tokens.div_ceil(self.shared.spec.storage.block_tokens);
+        *active_blocks = change(*active_blocks, blocks);
     }
 
-    async fn post(&mut self, mut body: Value) -> Result<Response, Trouble> {
+    async fn send(&mut self, item: StreamItem) {
+        let Err(TrySendError::Full(item)) = self.job.sink.try_send(item) else { return };
+        let mut sent = std::pin::pin!(self.job.sink.send(item));
+        while timeout(BLOCKED_EVERY, &mut sent).await.is_err() {
+            self.shared.progress.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn max_tokens(&self) -> u32 {
+        self.job.limits.max_tokens.min(self.shared.spec.context.saturating_sub(self.prompt_tokens))
+    }
+
+    fn request(&self) -> Result<reqwest::RequestBuilder, Refusal> {
         let Shared { server, processor, begins, .. } = &*self.shared;
-        let prompt =
-            self.job.prompt.strip_prefix(begins.as_slice()).filter(|rest| !rest.is_empty());
-        body["prompt"] = processor.tokenizer().source(prompt.unwrap_or(&self.job.prompt)).into();
-        let path =
-            if server.dialect == Dialect::Ollama { "/api/generate" } else { "/v1/completions" };
-        let request = server.endpoint.request(Method::POST, path).json(&body).send();
-        let response = timeout(SILENCE_MAX, request).await.map_err(|_| silent())?;
-        let response = response.map_err(|error| broke(&error))?;
+        let (job, loan) = (&self.job, self.loan.map(|loan| loan.to_string()));
+        let request = server.dialect.request(&Call {
+            job,
+            model: &server.model,
+            max_tokens: self.max_tokens(),
+            salt: &self.placement.salt,
+            rank: server
+                .feeds
+                .get(self.placement.at)
+                .filter(|_| server.ranks() > 1)
+                .map(|feed| feed.rank),
+            loan: loan.as_deref(),
+        })?;
+        // Written straight from the tokens: as a JSON value a long prompt takes megabytes.
+        let prompt = if server.dialect.takes_text() {
+            let rest = job.prompt.strip_prefix(begins.as_slice()).filter(|rest| !rest.is_empty());
+            serde_json::to_string(&processor.tokenizer().source(rest.unwrap_or(&job.prompt)))
+        } else {
+            serde_json::to_string(&*job.prompt)
+        };
+        let (field, prompt, rest) =
+            (request.prompt, prompt.unwrap_or_default(), request.body.to_string());
+        let post = server.endpoint.request(Method::POST, request.path);
+        let post =
+            request.header.into_iter().fold(post, |post, (name, value)| post.header(name, value));
+        let body = format!("{{\"{field}\":{prompt},{}", &rest[1..]);
+        Ok(post.header("content-type", "application/json").body(body))
+    }
+
+    async fn post(&mut self) -> Result<Response, Trouble> {
+        let request = self.request().map_err(Trouble::Refused)?;
+        let response = request.send().await.map_err(|error| broke(&error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        let text = timeout(SILENCE_MAX, server::text(response)).await.unwrap_or_default();
-        let message = reply::message(&server.endpoint.without_key(&text));
-        let failed = Refusal::Failed(format!("its server answered {status}: {message}"));
-        Err(match status {
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
-                Trouble::Refused(Refusal::Busy { retry_after: Span::secs(1) })
+        let text = timeout(ERROR_WITHIN, server::text(response)).await.unwrap_or_default();
+        let message = reply::message(&self.shared.server.endpoint.without_key(&text));
+        Err(self.trouble(reply::Error { message, status: status.as_u16() }))
+    }
+
+    fn trouble(&self, reply::Error { message, status }: reply::Error) -> Trouble {
+        let message = self.shared.server.endpoint.without_key(&message);
+        let too_long = ["context", "maximum model length"].iter().any(|it| message.contains(it));
+        let tokens = self.prompt_tokens;
+        Trouble::Refused(match status {
+            429 | 503 => Refusal::Busy { retry_after: Span::secs(1) },
+            400 if too_long => Refusal::TooLong { tokens, limit: tokens.saturating_sub(1) },
+            400 | 422 => {
+                Refusal::Unsupported(format!("the model's server refused the request: {message}"))
             }
-            StatusCode::BAD_REQUEST if message.contains("context") => {
-                let tokens = self.prompt_tokens;
-                Trouble::Refused(Refusal::TooLong { tokens, limit: tokens.saturating_sub(1) })
+            0 => return Trouble::Broke(Refusal::Failed(message)),
+            _ => {
+                return Trouble::Broke(Refusal::Failed(format!(
+                    "its server answered {status}: {message}"
+                )));
             }
-            StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY => Trouble::Refused(
-                Refusal::Unsupported(format!("the model's server refused the request: {message}")),
-            ),
-            _ => Trouble::Broke(failed),
         })
     }
 
-    async fn stream(&mut self, body: Value, sink: &Sender<StreamItem>) -> Result<Finish, Trouble> {
-        let (mut response, mut reply) = (self.post(body).await?, Reply::default());
+    async fn stream(&mut self) -> Result<Finish, Trouble> {
+        let (mut response, mut reply) = (self.post().await?, Reply::default());
+        let (shared, mut stop) = (self.shared.clone(), None);
         loop {
-            let chunk = timeout(SILENCE_MAX, response.chunk()).await.map_err(|_| silent())?;
-            let chunk = chunk.map_err(|error| broke(&error))?;
-            let read = reply.push(chunk.as_deref().unwrap_or(b"\n"));
-            let pieces = reply.pieces.drain(..);
-            let tokens: Vec<Token> = pieces.flat_map(|p| self.shared.matcher.tokens(&p)).collect();
-            if self.first.is_none() && (!tokens.is_empty() || reply.reason.is_some()) {
-                self.start(sink).await;
+            let chunk = response.chunk().await.map_err(|error| broke(&error))?;
+            let read = reply.push(chunk.as_deref().unwrap_or(b"\n"), &*shared.server.dialect);
+            let mut tokens = std::mem::take(&mut reply.tokens);
+            for piece in reply.pieces.drain(..) {
+                tokens.extend(shared.matcher.iter().flat_map(|matcher| matcher.tokens(&piece)));
             }
-            // The server may know fewer stop tokens than the model's files name.
-            let stops = &self.job.limits.stop_tokens;
-            let text: Vec<Token> =
-                tokens.iter().copied().take_while(|t| !stops.contains(t)).collect();
-            let stop = tokens.get(text.len()).copied();
-            self.tokens += text.len() as u32;
-            if !text.is_empty() {
-                let _ = sink.send(StreamItem::Tokens(text)).await;
+            let ended = matches!(reply.reason.as_deref(), Some("stop" | "length"));
+            if stop.is_none() && (ended || !tokens.is_empty()) {
+                shared.progress.store(true, Ordering::Relaxed);
+                stop = self.pass_on(tokens, &mut reply).await?;
             }
-            let read = read.map_err(|why| self.shared.server.endpoint.without_key(&why));
-            read.map_err(|why| Trouble::Broke(Refusal::Failed(why)))?;
-            if stop.is_some() || chunk.is_none() {
-                return self.finish(&reply, stop);
+            read.map_err(|error| self.trouble(error))?;
+            // The server may know fewer stop tokens than the model's files name. If it has stopped
+            // too, its usage follows.
+            if chunk.is_none() || stop.is_some() && !ended {
+                return self.finish(&reply, stop).await;
             }
         }
     }
 
-    /// Only the end of a stream tells what was cached.
-    async fn start(&mut self, sink: &Sender<StreamItem>) {
+    /// Passes on the tokens before the first stop token, and returns that.
+    async fn pass_on(
+        &mut self,
+        mut tokens: Vec<Token>,
+        reply: &mut Reply,
+    ) -> Result<Option<Token>, Trouble> {
+        self.start(reply).await;
+        let stops = &self.job.limits.stop_tokens;
+        let length = tokens.iter().take_while(|token| !stops.contains(token)).count();
+        let stop = tokens.get(length).copied();
+        tokens.truncate(length);
+        self.tokens += length as u32;
+        let mut logprobs = std::mem::take(&mut reply.logprobs);
+        if let (Some(top), 1..) = (self.job.controls.logprobs, length) {
+            if logprobs.len() < length {
+                let why = "the model's server returns no log probabilities; upgrade it";
+                return Err(Trouble::Refused(Refusal::Unsupported(why.into())));
+            }
+            logprobs.truncate(length);
+            logprobs.iter_mut().for_each(|entry| entry.top.truncate(top.into()));
+            self.send(StreamItem::Logprobs(logprobs)).await;
+        }
+        if length > 0 {
+            self.send(StreamItem::Tokens(tokens)).await;
+        }
+        Ok(stop)
+    }
+
+    /// Where the prompt's tokens came from, if the connector or the server has told that yet.
+    fn sources(&self, reply: &Reply) -> Option<PromptSources> {
+        let connector = self.shared.connector.as_ref().zip(self.loan);
+        connector.and_then(|(connector, loan)| connector.sources(loan)).or_else(|| {
+            let gpu = reply.cached_tokens?.min(self.prompt_tokens);
+            Some(self.with_cached(gpu))
+        })
+    }
+
+    fn with_cached(&self, gpu: u32) -> PromptSources {
+        PromptSources { gpu, computed: self.prompt_tokens - gpu, ..PromptSources::default() }
+    }
+
+    async fn start(&mut self, reply: &Reply) {
+        if self.first.is_some() {
+            return;
+        }
         self.count(u32::saturating_sub);
         self.first = Some(Instant::now());
         self.count(u32::saturating_add);
+        lock(&self.shared.cache).started(&mut self.placement, &self.kv);
         let started = Started {
             serving_node: self.job.serving_node,
-            prompt: PromptSources { computed: self.prompt_tokens, ..PromptSources::default() },
+            prompt: self.sources(reply).unwrap_or(self.with_cached(self.placement.cached)),
             queued: Span((self.sent - self.job.arrived).as_nanos() as u64),
         };
-        let _ = sink.send(StreamItem::Started(started)).await;
+        self.send(StreamItem::Started(started)).await;
     }
 
-    fn finish(&self, reply: &Reply, stop: Option<Token>) -> Result<Finish, Trouble> {
+    async fn finish(&mut self, reply: &Reply, stop: Option<Token>) -> Result<Finish, Trouble> {
         let limits = &self.job.limits;
-        let clipped = request::max_tokens(&self.shared.server, &self.job) < limits.max_tokens;
+        let clipped = self.max_tokens() < limits.max_tokens;
         let reason = match (stop, reply.reason.as_deref()) {
             (Some(stop), _) => FinishReason::Stop(stop),
             (_, None | Some("abort" | "error" | "cancelled")) => {
@@ -173,16 +288,19 @@ impl Running {
             (_, Some("length")) => FinishReason::Length,
             _ => FinishReason::Stop(limits.stop_tokens.first().copied().unwrap_or(Token(0))),
         };
-        let gpu = reply.cached_tokens.unwrap_or(0).min(self.prompt_tokens);
-        let prompt =
-            PromptSources { gpu, computed: self.prompt_tokens - gpu, ..PromptSources::default() };
-        self.measure(reply.cached_tokens.map_or(self.uncached, |_| prompt.computed));
+        self.start(reply).await;
+        let told = self.sources(reply);
+        let prompt = told.unwrap_or(self.with_cached(self.placement.cached));
+        self.measure(told.map_or(self.uncached, |told| told.computed));
+        lock(&self.shared.cache).finished(self.prompt_tokens - prompt.gpu, self.sent);
         let seen = self.tokens + u32::from(matches!(reason, FinishReason::Stop(_)));
         Ok(Finish { reason, prompt, output_tokens: reply.output_tokens.unwrap_or(seen) })
     }
 
     fn measure(&self, computed: u32) {
-        let (Some(first), meter) = (self.first, &mut self.shared.state().meter) else { return };
+        let (Some(first), meter) = (self.first, &mut lock(&self.shared.state).meter) else {
+            return;
+        };
         let (prefill, elapsed) = (computed as usize, first - self.sent);
         meter.step(Step { prefill, decode: 0, context: 0, elapsed });
         if let Some(elapsed) = first.elapsed().checked_div(self.tokens.saturating_sub(1)) {

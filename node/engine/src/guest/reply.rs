@@ -1,9 +1,12 @@
 //! A server's streamed answer: server-sent events, or Ollama's JSON lines.
 
+use super::dialect::Dialect;
+use protocol::controls::Logprobs;
+use protocol::hash::Token;
 use serde_json::Value;
 
-/// Longest line of a stream.
-const LINE_MAX: usize = 4 << 20;
+/// Longest line of a stream. SGLang can repeat the whole answer in each.
+const LINE_MAX: usize = 64 << 20;
 /// Most characters of a server's error that are passed on.
 const MESSAGE_MAX: usize = 400;
 
@@ -12,11 +15,32 @@ const MESSAGE_MAX: usize = 400;
 pub(super) struct Reply {
     /// New text, piece by piece, until it is taken.
     pub(super) pieces: Vec<String>,
+    /// New tokens from a server that tells them, with their log probabilities if those were asked for.
+    pub(super) tokens: Vec<Token>,
+    pub(super) logprobs: Vec<Logprobs>,
     /// Its finish reason.
     pub(super) reason: Option<String>,
     pub(super) output_tokens: Option<u32>,
     pub(super) cached_tokens: Option<u32>,
     line: Vec<u8>,
+}
+
+/// An error in a stream.
+#[derive(PartialEq, Debug)]
+pub(super) struct Error {
+    pub(super) message: String,
+    /// The HTTP status that the server gives it; 0 if none.
+    pub(super) status: u16,
+}
+
+impl Error {
+    pub(super) fn new(message: impl Into<String>) -> Self {
+        Self { message: message.into(), status: 0 }
+    }
+
+    pub(super) fn with_status(message: String, status: &Value) -> Self {
+        Self { message, status: status.as_u64().and_then(|n| n.try_into().ok()).unwrap_or(0) }
+    }
 }
 
 /// The message in the body of an error.
@@ -30,23 +54,23 @@ pub(super) fn message(body: &str) -> String {
 
 impl Reply {
     /// Takes the next bytes of the stream. `Err` is the server's error, or what is wrong with them.
-    pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), String> {
+    pub(super) fn push(&mut self, bytes: &[u8], dialect: &dyn Dialect) -> Result<(), Error> {
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(part);
             if self.line.len() > LINE_MAX {
-                return Err(format!("a line of its answer has more than {LINE_MAX} bytes"));
+                return Err(Error::new(format!("a line of its answer is over {LINE_MAX} bytes")));
             }
             if part.ends_with(b"\n") {
                 let line = std::mem::take(&mut self.line);
-                self.take(String::from_utf8_lossy(&line).trim())?;
+                self.take(String::from_utf8_lossy(&line).trim(), dialect)?;
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, line: &str) -> Result<(), String> {
+    fn take(&mut self, line: &str, dialect: &dyn Dialect) -> Result<(), Error> {
         if let Some(error) = line.strip_prefix("error:") {
-            return Err(message(error));
+            return Err(Error::new(message(error)));
         }
         let data = line.strip_prefix("data:").map(str::trim_start);
         let Some(data) = data.or(line.starts_with('{').then_some(line)) else { return Ok(()) };
@@ -54,22 +78,11 @@ impl Reply {
             return Ok(());
         }
         let json: Value = serde_json::from_str(data)
-            .map_err(|error| format!("its answer is not JSON: {error}"))?;
+            .map_err(|error| Error::new(format!("its answer is not JSON: {error}")))?;
         if !json["error"].is_null() || json["object"] == "error" {
-            return Err(message(data));
+            let status = json.get("code").unwrap_or(&json["error"]["code"]);
+            return Err(Error::with_status(message(data), status));
         }
-        let (choice, usage) = (&json["choices"][0], &json["usage"]);
-        let text =
-            |places: [&Value; 2]| places.into_iter().find_map(Value::as_str).map(str::to_owned);
-        let count =
-            |places: [&Value; 2]| places.into_iter().find_map(Value::as_u64)?.try_into().ok();
-        self.pieces.extend(text([&choice["text"], &json["response"]]).filter(|t| !t.is_empty()));
-        self.reason = text([&choice["finish_reason"], &json["done_reason"]]).or(self.reason.take());
-        self.output_tokens =
-            count([&usage["completion_tokens"], &json["eval_count"]]).or(self.output_tokens);
-        let cached =
-            [&usage["prompt_tokens_details"]["cached_tokens"], &json["timings"]["cache_n"]];
-        self.cached_tokens = count(cached).or(self.cached_tokens);
-        Ok(())
+        dialect.read(&json, self)
     }
 }

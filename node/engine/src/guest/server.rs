@@ -1,17 +1,16 @@
-//! Finding out what a server is, what it serves and how it is.
+//! Finding out what a server is and what it serves.
 
-use super::reply;
-use crate::api::Health;
+use super::dialect::{self, Dialect};
+use super::events::Feed;
+use super::{GuestKind, reply};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
 /// Longest wait for the answer to a question about the server.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Longest silence of a server that loads a model or computes a prompt.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(600);
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// Most bytes that are read of an answer that is not streamed.
 const ANSWER_MAX: usize = 8 << 20;
 
@@ -25,6 +24,12 @@ pub struct ServerError {
     pub help: &'static str,
 }
 
+impl ServerError {
+    pub(super) fn new(message: impl std::fmt::Display, help: &'static str) -> Self {
+        Self { message: message.to_string(), help }
+    }
+}
+
 /// Where a server is.
 #[derive(Clone)]
 pub struct Endpoint {
@@ -36,21 +41,22 @@ pub struct Endpoint {
     pub key: Option<Arc<Zeroizing<String>>>,
 }
 
-/// Servers differ in the fields that they take beside OpenAI's.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Dialect {
-    Vllm,
-    LlamaCpp,
-    /// Its OpenAI route wraps every prompt in a chat template, so its own API is used.
-    Ollama,
-    /// OpenAI's fields only: TensorRT-LLM refuses those that it does not know.
-    Plain,
-}
-
 /// A server and one of its models. Numbers are 0 where it does not tell them.
 pub struct Server {
     pub(super) endpoint: Endpoint,
-    pub(super) dialect: Dialect,
+    pub(super) kind: GuestKind,
+    pub(super) dialect: Box<dyn Dialect>,
+    /// Its process and process group, if the node started it.
+    pub(super) pid: Option<u32>,
+    pub(super) version: Option<String>,
+    /// Where it publishes KV events, one for each data-parallel rank.
+    pub(super) feeds: Vec<Feed>,
+    /// Tokens of one of its blocks.
+    pub(super) block_tokens: u32,
+    /// What it cannot do as it was started, each with its remedy.
+    pub(super) lacking: Vec<String>,
+    /// Names and paths of the model's LoRA adapters.
+    pub adapters: Vec<(String, String)>,
     /// Its name for the model.
     pub model: String,
     /// Paths or names on the hub where the model's files may be, likeliest first.
@@ -63,7 +69,7 @@ pub struct Server {
     pub kv_tokens: u32,
 }
 
-fn number(value: &Value) -> u32 {
+pub(super) fn number(value: &Value) -> u32 {
     value.as_u64().and_then(|number| number.try_into().ok()).unwrap_or(0)
 }
 
@@ -97,15 +103,15 @@ impl Endpoint {
         self.key.as_ref().map_or_else(|| text.to_owned(), |key| text.replace(key.as_str(), "[key]"))
     }
 
-    fn get(&self, path: &str) -> RequestBuilder {
+    pub(super) fn get(&self, path: &str) -> RequestBuilder {
         self.request(Method::GET, path).timeout(ANSWER_WITHIN)
     }
 
-    fn error(&self, what: impl std::fmt::Display, help: &'static str) -> ServerError {
+    pub(super) fn error(&self, what: impl std::fmt::Display, help: &'static str) -> ServerError {
         ServerError { message: format!("the engine at {} {what}", self.url), help }
     }
 
-    async fn ask(&self, request: RequestBuilder) -> Result<String, ServerError> {
+    pub(super) async fn ask(&self, request: RequestBuilder) -> Result<String, ServerError> {
         let response = request.send().await.map_err(|error| {
             let help =
                 "start the server first, and check the scheme, host and port of --engine-url";
@@ -116,7 +122,7 @@ impl Endpoint {
         let help = match status {
             _ if status.is_success() => return Ok(text),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                "engine.openai.key_file must name a file with a key that the server accepts"
+                "engine.server.key_file must name a file with a key that the server accepts"
             }
             _ if status.is_server_error() => "wait until the server is ready, or see its log",
             _ => "give --engine-url the address of an OpenAI-compatible server",
@@ -131,15 +137,17 @@ impl Endpoint {
     }
 
     /// `Null` for what is not JSON.
-    async fn json(&self, request: RequestBuilder) -> Result<Value, ServerError> {
+    pub(super) async fn json(&self, request: RequestBuilder) -> Result<Value, ServerError> {
         Ok(serde_json::from_str(&self.ask(request).await?).unwrap_or_default())
     }
 
     /// Examines the model called `wanted`. With `or_only`, a server's only model does as well.
-    ///
-    /// # Errors
-    /// The server does not answer, or does not have the model.
-    pub async fn examine(&self, wanted: &str, or_only: bool) -> Result<Server, ServerError> {
+    pub(super) async fn examine(
+        &self,
+        kind: GuestKind,
+        wanted: &str,
+        or_only: bool,
+    ) -> Result<Server, ServerError> {
         let list = self.json(self.get("/v1/models")).await?;
         let models = list["data"].as_array().map_or(&[][..], Vec::as_slice);
         let id = |model: &Value| model["id"].as_str().unwrap_or_default().to_owned();
@@ -155,95 +163,69 @@ impl Endpoint {
             }
             (None, _) => {
                 let names: Vec<String> = models.iter().take(24).map(id).collect();
-                let help = "name one of them in --model, or in engine.openai.model";
+                let help = "name one of them in --model, or in engine.server.model";
                 return Err(self.error(format_args!("serves {}", names.join(", ")), help));
             }
         };
+        let root = |model: &Value| model["root"].as_str().map(str::to_owned);
+        let adapters = models.iter().filter(|adapter| adapter["parent"] == model["id"]);
         let mut server = Server {
             endpoint: self.clone(),
-            dialect: Dialect::Plain,
+            kind,
+            dialect: Box::new(dialect::OpenAi::Plain),
+            pid: None,
+            version: None,
+            feeds: Vec::new(),
+            block_tokens: 0,
+            lacking: Vec::new(),
+            adapters: adapters.map(|it| (id(it), root(it).unwrap_or_default())).collect(),
             model: id(model),
-            sources: model["root"]
-                .as_str()
-                .map(str::to_owned)
-                .into_iter()
-                .chain([id(model)])
-                .collect(),
+            sources: root(model).into_iter().chain([id(model)]).collect(),
             context: number(&model["max_model_len"]),
             max_batch: 0,
             kv_tokens: 0,
         };
-        match model["owned_by"].as_str() {
-            Some("vllm") => server.vllm().await,
-            Some("llamacpp") => server.llama_cpp().await?,
-            _ if self.json(self.get("/api/ps")).await.is_ok_and(|ps| ps["models"].is_array()) => {
-                server.ollama().await?;
+        match (kind, model["owned_by"].as_str().unwrap_or_default()) {
+            (GuestKind::Vllm | GuestKind::OpenAi, "vllm") => {
+                dialect::vllm::examine(&mut server).await;
             }
-            _ => {}
+            (GuestKind::Sglang, "sglang") => dialect::sglang::examine(&mut server).await?,
+            (GuestKind::OpenAi, owner) => dialect::OpenAi::examine(&mut server, owner).await?,
+            (_, owner) => {
+                let what = format_args!("is not {} (its model is owned by {owner:?})", kind.name());
+                return Err(
+                    self.error(what, "use --engine vllm, sglang or openai, whichever it is")
+                );
+            }
         }
         Ok(server)
+    }
+
+    /// Whether it is on this machine.
+    pub(super) fn is_local(&self) -> bool {
+        let host = self.url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 }
 
 impl Server {
-    async fn vllm(&mut self) {
-        self.dialect = Dialect::Vllm;
-        let metrics = self.endpoint.ask(self.endpoint.get("/metrics")).await.unwrap_or_default();
-        let info = metrics.lines().find(|line| line.starts_with("vllm:cache_config_info{"));
-        let label = |name: &str| -> Option<u32> {
-            let mut pairs = info?.split(['{', ',', '}']).filter_map(|pair| pair.split_once('='));
-            pairs.find(|(key, _)| *key == name)?.1.trim_matches('"').parse().ok()
+    pub(super) fn lacks(&mut self, what: impl Into<String>) {
+        self.lacking.push(what.into());
+    }
+
+    /// Engines behind its one address, each with a cache of its own.
+    pub fn ranks(&self) -> u32 {
+        self.feeds.len().max(1) as u32
+    }
+
+    /// Has it generate one token, if its dialect has a way to.
+    pub(super) async fn probe(&self, within: Duration) -> Result<(), ServerError> {
+        let Some((path, body)) = self.dialect.probe() else { return Ok(()) };
+        let request = self.endpoint.request(Method::POST, path).json(&body).timeout(within);
+        let help = "see the engine's log, and restart it if it hangs";
+        let error = |error: ServerError| {
+            ServerError::new(format_args!("a test request failed: {}", error.message), help)
         };
-        let blocks = label("num_gpu_blocks").zip(label("block_size"));
-        self.kv_tokens = blocks.map_or(0, |(blocks, tokens)| blocks.saturating_mul(tokens));
-    }
-
-    async fn llama_cpp(&mut self) -> Result<(), ServerError> {
-        self.dialect = Dialect::LlamaCpp;
-        let request = self.endpoint.get("/props");
-        let props = self.endpoint.json(request).await?;
-        self.sources.splice(0..0, props["model_path"].as_str().map(str::to_owned));
-        self.context = number(&props["default_generation_settings"]["n_ctx"]);
-        self.max_batch = number(&props["total_slots"]);
-        self.kv_tokens = self.context.saturating_mul(self.max_batch);
-        Ok(())
-    }
-
-    async fn ollama(&mut self) -> Result<(), ServerError> {
-        self.dialect = Dialect::Ollama;
-        let (endpoint, model) = (&self.endpoint, json!({"model": self.model}));
-        let post = |path| endpoint.request(Method::POST, path).json(&model).timeout(SILENCE_MAX);
-        let shown = endpoint.json(post("/api/show")).await?;
-        let lines = shown["modelfile"].as_str().unwrap_or_default().lines();
-        self.sources =
-            lines.filter_map(|line| line.strip_prefix("FROM ")).map(str::to_owned).collect();
-        // It tells the context only of a model that it has loaded.
-        endpoint.ask(post("/api/generate")).await?;
-        let loaded = endpoint.json(endpoint.get("/api/ps")).await?;
-        let mut loaded = loaded["models"].as_array().into_iter().flatten();
-        let ours = loaded.find(|model| model["name"] == self.model.as_str());
-        self.context = ours.map_or(0, |model| number(&model["context_length"]));
-        // It does not tell OLLAMA_NUM_PARALLEL, which is small, and queues the rest.
-        (self.max_batch, self.kv_tokens) = (4, self.context);
-        Ok(())
-    }
-
-    pub(super) async fn health(&self) -> Health {
-        let path = match self.dialect {
-            Dialect::Vllm | Dialect::LlamaCpp => "/health",
-            Dialect::Ollama | Dialect::Plain => "/v1/models",
-        };
-        match self.endpoint.get(path).send().await {
-            Ok(response) if !response.status().is_server_error() => Health::Healthy,
-            Ok(response) => {
-                Health::Sick { reason: format!("its server answers {}", response.status()) }
-            }
-            Err(error) if error.is_connect() && !error.is_timeout() => {
-                Health::Died { reason: format!("its server cannot be reached: {}", cause(&error)) }
-            }
-            Err(error) => {
-                Health::Sick { reason: format!("its server does not answer: {}", cause(&error)) }
-            }
-        }
+        self.endpoint.ask(request).await.map(drop).map_err(error)
     }
 }

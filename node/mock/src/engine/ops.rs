@@ -8,7 +8,7 @@ use protocol::time::Time;
 impl Engine {
     pub(super) fn op(&mut self, now: Time, op: EngineOp, out: &mut Vec<Out>) {
         let lease = match &op {
-            EngineOp::Export { .. } => None,
+            EngineOp::Export { .. } | EngineOp::Discard(_) => None,
             EngineOp::Import { lease, .. }
             | EngineOp::Missed { lease, .. }
             | EngineOp::Grant { lease, .. } => Some(*lease),
@@ -41,6 +41,7 @@ impl Engine {
                     out.push(Out::Event(EngineEvent::Exported { op, digest: None }));
                 }
             },
+            EngineOp::Discard(_) => self.stats.violations += 1,
             EngineOp::Missed { lease, index } => {
                 if let Some(sequence) = self.sequence(lease) {
                     sequence.missed(index as usize);

@@ -205,3 +205,23 @@ fn a_request_that_must_run_alone_waits_for_an_empty_engine_and_keeps_it_so() {
     let rest = [2, 3].map(|id| Out::Admit(RequestId(id)));
     assert_eq!(run(&mut queue, at(5), In::Done(RequestId(1))), rest);
 }
+
+#[test]
+fn prefills_are_admitted_a_step_at_a_time_and_long_ones_do_not_hold_short_ones_back() {
+    let mut queue = Queue::new(Config { window: 256, prefill_tokens: 3200, ..Config::default() });
+    let mut give = |input| {
+        let mut out = Vec::new();
+        queue.handle(Time::ZERO, input, &mut out);
+        out
+    };
+    let arrive = |id, uncached, priority| {
+        In::Arrive(Arrival { id: RequestId(id), strict: 0, priority, uncached, alone: false })
+    };
+    let admitted = |id| vec![Out::Admit(RequestId(id))];
+    assert_eq!((0..6).flat_map(|id| give(arrive(id, 100_000, 0))).count(), 4);
+    assert_eq!((10..50).flat_map(|id| give(arrive(id, 20, 0))).count(), 32);
+    assert_eq!(give(arrive(99, 20, 5)), []);
+    assert_eq!(give(In::Started(RequestId(10))), admitted(99));
+    assert_eq!(give(In::Done(RequestId(10))), [], "its prefill had ended before");
+    assert_eq!(give(In::Cancel(RequestId(0))), admitted(4));
+}

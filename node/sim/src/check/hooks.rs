@@ -127,7 +127,7 @@ impl Watch {
                 }
             }
             In::FetchEnded { op } => self.writes.end_all(host, *op),
-            In::Disk(DiskEvent::Read { op, result }) => {
+            In::Disk(_, DiskEvent::Read { op, result }) => {
                 self.writes.end_all(host, *op);
                 if matches!(result, DiskRead::Corrupt) {
                     self.pins.corrupt(host);

@@ -35,7 +35,7 @@ impl Order {
             In::Cancel(id) => {
                 self.waiting.remove(&(host, *id));
             }
-            In::Done(_) | In::Window(_) => {}
+            In::Done(_) | In::Started(_) | In::Window(_) => {}
         }
     }
 

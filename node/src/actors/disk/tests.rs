@@ -8,7 +8,7 @@ struct Store(Mutex<Vec<DiskEvent>>);
 impl Ear for Store {
     fn tell(&self, input: kvstore::In) {
         match input {
-            kvstore::In::Disk(event) => self.0.lock().unwrap().push(event),
+            kvstore::In::Disk(_, event) => self.0.lock().unwrap().push(event),
             other => panic!("{other:?}"),
         }
     }
@@ -29,9 +29,9 @@ async fn what_the_tier_tells_reaches_the_store_in_order_until_the_tier_is_gone()
     let store = Arc::new(Store::default());
     let (first, rest) = (events().remove(0), events().split_off(1));
     told.send(first.clone()).unwrap();
-    pass_on_all(&*store, &mut heard);
+    pass_on_all(&*store, StorageId(1), &mut heard);
     assert_eq!(*store.0.lock().unwrap(), [first]);
-    let shell = tokio::spawn(run(store.clone(), heard));
+    let shell = tokio::spawn(run(store.clone(), StorageId(1), heard));
     rest.into_iter().for_each(|event| told.send(event).unwrap());
     drop(told);
     shell.await.unwrap();

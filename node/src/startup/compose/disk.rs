@@ -24,12 +24,14 @@ const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 const WRITABLE: &str = "make nvme.dir writable for this user (under systemd, also list it in \
     ReadWritePaths= with `systemctl edit dynamo-node`), or set nvme.mib = 0 to turn the tier off";
 
-/// Opens the model's tier and reads its index; `None` when it is off. Slow, and blocking.
+/// Opens the model's tier, one of `shares` equal ones, and reads its index; `None` when it is off.
+/// Slow, and blocking.
 pub(super) fn start(
     config: &Config,
     storage: &StorageNamespace,
     model: &[u8; 32],
     dram: &Arc<Pool>,
+    shares: u64,
     clock: Clock,
 ) -> Result<Option<Started>, Fault> {
     let settings = &config.nvme;
@@ -66,9 +68,10 @@ pub(super) fn start(
             "make nvme.mib smaller, or name a folder on another disk with nvme.dir",
         ));
     }
+    let limit = limit / shares;
     let folder = folder_for(dir, storage.id(), model);
     let others: Vec<_> = folders.iter().filter(|other| **other != folder).collect();
-    for other in &others {
+    for other in others.iter().filter(|_| shares == 1) {
         tracing::info!(
             dir = %other.display(), mib = used(other) >> 20,
             "keeping the NVMe folder of another model; delete it to free its space"

@@ -1,21 +1,29 @@
-//! Puts an OpenAI-compatible server behind this node.
+//! Puts vLLM, SGLang or another server behind this node.
 
-use super::Served;
+use super::engines::{Context, Loaded};
 use crate::actors::engine::{EVENTS_MAX, Started, Starter};
 use crate::catalog::Own;
 use crate::clock::Clock;
 use crate::config::EngineConfig;
 use crate::fault::Fault;
 use crate::{files, models};
-use engine::{Endpoint, Guest, GuestConfig, Server, ServerError};
+use engine::{
+    Endpoint, Guest, GuestConfig, GuestKind, Launch, Launcher, Opened, Place, Server, ServerError,
+    Settings,
+};
+use kernels::Pool;
 use model::ModelText;
 use protocol::id::EngineId;
-use reqwest::Url;
+use reqwest::{Client, Url};
+use router::admission;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+/// Prompt tokens that a server gets beyond what it decodes: two of vLLM's largest steps.
+const PREFILL_TOKENS: u32 = 32_768;
 /// For a server that tells neither: vLLM's batch, and a cache of so many full contexts.
 const MAX_BATCH: u32 = 256;
 const CONTEXTS: u32 = 8;
@@ -28,46 +36,149 @@ impl From<ServerError> for Fault {
     }
 }
 
-/// Asks the server what it serves, and reads that model's tokenizer. Slow, and blocking.
-pub(super) fn start(config: &EngineConfig, url: Url) -> Result<Served, Fault> {
-    let endpoint = endpoint(config, url)?;
-    let named = !config.openai.model.is_empty();
-    let wanted = if named { &config.openai.model } else { &config.model };
-    let server = Handle::current().block_on(endpoint.examine(wanted, !named))?;
-    let name = if config.served_name.is_empty() { &server.model } else { &config.served_name };
-    let model = Arc::new(models::open_text(source(config, &server)?, name)?);
-    let context = choose([config.openai.context, server.context]).ok_or_else(|| {
+/// Starts the server or asks it what it serves, and reads that model's tokenizer. Slow, and blocking.
+pub(super) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, Fault> {
+    let Context { id, settings: config, data_dir, clock } = context;
+    let (place, text) = match config.server_url()? {
+        Some(url) => (attached(config, url, data_dir)?, None),
+        None => child(config).map(|(place, text)| (place, Some(text)))?,
+    };
+    let (given, stall) = (&config.server, Duration::from_secs(config.server.stall_s.into()));
+    let launcher = Arc::new(Launcher::new(Settings {
+        engine: id,
+        kind,
+        place,
+        connector: given.connector,
+        stall,
+    }));
+    let opened = Handle::current().block_on(launcher.open())?;
+    let server = &opened.server;
+    let name =
+        if config.served_name.is_empty() { &server.model } else { &config.served_name }.clone();
+    let model = Arc::new(match text {
+        Some(text) => text,
+        None => models::open_text(source(config, server)?, &name)?,
+    });
+    let context = choose([given.context, server.context]).ok_or_else(|| {
         Fault::usage(
-            format!("the engine at {} does not tell its context length", endpoint.url),
-            "set engine.openai.context to the most tokens of prompt plus answer that it takes",
+            format!("the server of {} does not tell its context length", server.model),
+            "set engine.server.context to the most tokens of prompt plus answer that it takes",
         )
     })?;
-    let kv_tokens = choose([config.openai.kv_tokens, server.kv_tokens]);
-    let settings = GuestConfig {
-        engine: EngineId(0),
-        name: name.clone(),
-        kv_tokens: kv_tokens.unwrap_or(context.saturating_mul(CONTEXTS)),
-        max_batch: choose([config.openai.max_batch, server.max_batch]).unwrap_or(MAX_BATCH),
-    };
-    let GuestConfig { kv_tokens, max_batch, .. } = settings;
+    let kv_tokens =
+        choose([given.kv_tokens, server.kv_tokens]).unwrap_or(context.saturating_mul(CONTEXTS));
+    let max_batch = choose([given.max_batch, server.max_batch])
+        .unwrap_or(MAX_BATCH.saturating_mul(server.ranks()));
     tracing::info!(
+        engine = id.0,
         model = server.model,
         context,
         kv_tokens,
         max_batch,
-        "serving through {}",
-        endpoint.url
+        "the server answers"
     );
-    let format = models::format(config, &model);
-    let own = Own::new(&model, (name, &config.aliases), format, context, Clock::unix().0);
-    let id = server.model.clone();
-    let started = guest(server, context, &model, &settings)?;
-    let starter: Starter = Arc::new(move || {
-        let server = Handle::current().block_on(endpoint.examine(&id, false))?;
-        let context = choose([server.context]).map_or(context, |now| now.min(context));
-        guest(server, context, &model, &settings)
+    let models = offers(id, config, (&name, &model), server, context);
+    let (storage, routing, kept) =
+        (opened.shared_storage(), model.routing().id(), launcher.clone());
+    let start = move |dram: Result<Arc<Pool>, Fault>| {
+        let (storage, dram) = match (opened.shared_storage(), dram) {
+            (Some(storage), Ok(dram)) => (storage, Some(dram)),
+            (shared, dram) => {
+                dram.err()
+                    .filter(|_| shared.is_some())
+                    .inspect(|fault| tracing::warn!("{}", fault.message()));
+                (opened.private_storage(), None)
+            }
+        };
+        let held =
+            dram.as_ref().map(|dram| u64::from(dram.slots()) * u64::from(storage.block_tokens));
+        if let Some(held) = held.filter(|held| *held < context.into()) {
+            tracing::warn!(
+                engine = id.0,
+                "the DRAM tier holds only {held} tokens, less than one context; raise dram.mib"
+            );
+        }
+        let epoch = clock.epoch();
+        let settings = GuestConfig {
+            engine: id,
+            name,
+            storage,
+            dram,
+            context,
+            kv_tokens,
+            max_batch,
+            stall,
+            epoch,
+        };
+        let id = opened.server.model.clone();
+        let started = guest(opened, &model, &settings)?;
+        let starter: Starter = Arc::new(move || {
+            let opened = Handle::current().block_on(launcher.open())?;
+            if opened.server.model != id {
+                let message = format!("the server now has {} instead of {id}", opened.server.model);
+                return Err(Fault::new(message, "restart the node"));
+            }
+            let context = choose([opened.server.context]).map_or(context, |now| now.min(context));
+            guest(opened, &model, &GuestConfig { context, ..settings.clone() })
+        });
+        Ok((models, started, starter))
+    };
+    Ok(Loaded {
+        storage,
+        routing,
+        weights: 0,
+        kv_pool: 0,
+        launcher: Some(kept),
+        start: Box::new(start),
+    })
+}
+
+/// The model, and each of its LoRA adapters as a model of its own.
+fn offers(
+    id: EngineId,
+    config: &EngineConfig,
+    (name, model): (&str, &ModelText),
+    server: &Server,
+    context: u32,
+) -> Vec<Own> {
+    let (card, tokenizer) = model.card(name, &config.aliases, models::format(config, model).name());
+    let adapters = server.adapters.iter().map(|(name, path)| {
+        let mut card = card.clone();
+        let digest = blake3::derive_key(
+            "dynamo-node 2026-12 adapter by name",
+            format!("{name}\0{path}").as_bytes(),
+        );
+        (card.name, card.aliases, card.routing.lora) = (name.clone(), Vec::new(), Some(digest));
+        card
     });
-    Ok(Served { model: Some(own), engines: vec![(started, starter)], ..Served::default() })
+    let own = |card| {
+        Own::new(id, (card, tokenizer.clone()), model.processor().clone(), context, Clock::unix().0)
+    };
+    [card.clone()].into_iter().chain(adapters).map(own).collect()
+}
+
+fn child(config: &EngineConfig) -> Result<(Place, ModelText), Fault> {
+    let models::ForChild { model, revision, name, text } = models::for_child(config)?;
+    let given = config.server.clone();
+    let (command, args, env, port) = (given.command, given.args, given.env, given.port);
+    let launch = Launch { http: client()?, command, model, revision, name, args, env, port };
+    Ok((Place::Child(launch), text))
+}
+
+fn attached(config: &EngineConfig, url: Url, data_dir: &Path) -> Result<Place, Fault> {
+    let (given, set) =
+        (&config.server, |text: &String| Some(text.clone()).filter(|it| !it.is_empty()));
+    let socket = match given.socket.as_os_str().is_empty() {
+        true => data_dir.join(format!("connector/{}", url.port_or_known_default().unwrap_or(0))),
+        false => given.socket.clone(),
+    };
+    Ok(Place::Attached {
+        endpoint: endpoint(config, url)?,
+        model: set(&given.model).unwrap_or_else(|| config.model.clone()),
+        or_only: given.model.is_empty(),
+        events: set(&given.events).map(|events| (events, set(&given.replay))),
+        socket: std::path::absolute(&socket).unwrap_or(socket),
+    })
 }
 
 /// The first number that is set.
@@ -75,17 +186,14 @@ fn choose<const N: usize>(numbers: [u32; N]) -> Option<u32> {
     numbers.into_iter().find(|number| *number > 0)
 }
 
-fn guest(
-    mut server: Server,
-    context: u32,
-    model: &ModelText,
-    settings: &GuestConfig,
-) -> Result<Started, Fault> {
+fn guest(opened: Opened, model: &ModelText, settings: &GuestConfig) -> Result<Started, Fault> {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
-    server.context = context;
-    let engine = Guest::start(server, model, settings, sender);
+    let (window, prefill_tokens) =
+        (settings.max_batch, PREFILL_TOKENS.saturating_mul(opened.server.ranks()));
+    let engine = Handle::current().block_on(Guest::start(opened, model, settings, sender));
     let engine = engine.map_err(|error| Fault::new(error, "check --model"))?;
-    Ok(Started { engine, events, window: settings.max_batch })
+    let admission = admission::Config { window, prefill_tokens, ..admission::Config::default() };
+    Ok(Started { engine, events, admission })
 }
 
 /// Where the model's tokenizer and chat template are: at `--model`, unless that only picks one of the
@@ -106,15 +214,19 @@ fn source<'a>(config: &'a EngineConfig, server: &'a Server) -> Result<&'a str, F
 }
 
 fn endpoint(config: &EngineConfig, url: Url) -> Result<Endpoint, Fault> {
-    let file = Some(&config.openai.key_file).filter(|file| !file.as_os_str().is_empty());
+    let file = Some(&config.server.key_file).filter(|file| !file.as_os_str().is_empty());
     let key = file.map(|file| files::read_secret(file)).transpose().map_err(|error| {
-        let help = "engine.openai.key_file names a file that holds the key, not the key itself";
+        let help = "engine.server.key_file names a file that holds the key, not the key itself";
         Fault::usage(format!("cannot read the engine's API key: {error}"), help)
     })?;
     if key.as_ref().is_some_and(|key| key.is_empty() || key.contains(char::is_control)) {
-        let message = "engine.openai.key_file does not hold one key on one line";
+        let message = "engine.server.key_file does not hold one key on one line";
         return Err(Fault::usage(message, "put only the server's API key into that file"));
     }
+    Ok(Endpoint { http: client()?, url, key: key.map(Arc::new) })
+}
+
+fn client() -> Result<Client, Fault> {
     let fault =
         |error: &dyn std::fmt::Display| Fault::new(error, "check the system's certificates");
     // Prompts go to this address only: through no proxy of the environment, after no redirect.
@@ -124,5 +236,5 @@ fn endpoint(config: &EngineConfig, url: Url) -> Result<Endpoint, Fault> {
         .redirect(reqwest::redirect::Policy::none())
         .pool_idle_timeout(IDLE_MAX)
         .build();
-    Ok(Endpoint { http: http.map_err(|error| fault(&error))?, url, key: key.map(Arc::new) })
+    http.map_err(|error| fault(&error))
 }

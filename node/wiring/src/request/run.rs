@@ -6,7 +6,7 @@ use protocol::event::EngineLoad;
 use protocol::hash::RoutingKey;
 use protocol::id::{EngineId, RequestId};
 use protocol::machine::Machine;
-use protocol::op::{Grant, Kv, LeaseId};
+use protocol::op::{Grant, Kv, LeaseId, OwnKv};
 use protocol::prompt::{FinishReason, Refusal, StreamItem};
 use protocol::time::{Span, Time};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
@@ -24,8 +24,10 @@ pub const READ_WITHIN: Span = Span(ask::TAKEN_WITHIN.0 + Span::secs(30).0);
 pub struct Engine {
     /// Longest prompt plus answer, in tokens.
     pub context: u32,
-    /// It manages its KV cache itself, so its jobs need no lease.
+    /// It manages its KV cache itself.
     pub owns_kv: bool,
+    /// It takes blocks from DRAM, so its jobs need a lease.
+    pub shares_kv: bool,
     /// Its load, if the attempt was placed by another node, which may not have known it.
     pub load: Option<EngineLoad>,
     /// Its node takes no new work.
@@ -178,17 +180,25 @@ impl Run {
         self.state = State::Leasing(lease);
     }
 
+    fn submit(&mut self, grant: Option<Grant>, out: &mut Vec<Out>) {
+        self.state = State::Running(grant.as_ref().map(|grant| grant.lease));
+        let ServeRequest { prompt, placed, .. } = &self.request;
+        out.push(Out::Submit(match grant {
+            Some(grant) if !self.engine.owns_kv => Kv::Slots(grant),
+            loan => Kv::Own(OwnKv {
+                key: self.engine.key.clone(),
+                prefix: prompt.prefix.clone(),
+                cached: count(&prompt.tokens).saturating_sub(placed.plan.estimate.computed_tokens),
+                loan,
+            }),
+        }));
+    }
+
     fn item(&mut self, now: Time, item: StreamItem, out: &mut Vec<Out>) {
         let ServeRequest { prompt, resumed, crashes, .. } = &self.request;
         match &item {
             StreamItem::Failed(refusal) => return self.fail(now, refusal.clone(), out),
-            StreamItem::Started(_) => {
-                self.started = true;
-                if self.engine.owns_kv {
-                    let (engine, prefix) = (self.engine(), prompt.prefix.clone());
-                    out.push(Out::Store(kvstore::In::Computed { engine, prefix }));
-                }
-            }
+            StreamItem::Started(_) => self.started = true,
             StreamItem::Finished(finish) => {
                 if *crashes > 0 && finish.reason != FinishReason::ContextFull {
                     self.context.crashes.clear(prompt, *resumed);
@@ -241,19 +251,14 @@ impl Machine for Run {
         match (self.state, input) {
             (State::Over, _) => {}
             (_, In::Cancel) => self.end(out),
-            (State::Queued, In::Admitted(Ok(()))) if self.engine.owns_kv => {
-                self.state = State::Running(None);
-                let cached = self.request.placed.plan.estimate.local_tokens;
-                out.push(Out::Submit(Kv::Own { salt: self.engine.key.guest_salt(), cached }));
+            (State::Queued, In::Admitted(Ok(()))) if !self.engine.shares_kv => {
+                self.submit(None, out);
             }
             (State::Queued, In::Admitted(Ok(()))) => {
                 self.admitted = now;
                 self.lease(out);
             }
-            (State::Leasing(lease), In::Leased(Ok(grant))) => {
-                self.state = State::Running(Some(lease));
-                out.push(Out::Submit(Kv::Slots(grant)));
-            }
+            (State::Leasing(_), In::Leased(Ok(grant))) => self.submit(Some(grant), out),
             // A full pool frees slots as others finish.
             (State::Leasing(_), In::Leased(Err(Refusal::Busy { retry_after })))
                 if now.since(self.admitted) < SLOTS_WITHIN =>

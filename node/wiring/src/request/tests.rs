@@ -337,14 +337,20 @@ fn a_jump_of_the_clock_costs_a_waiting_request_one_look() {
 /// Runs the open attempt on an engine of node 0 that owns its KV cache, and lets that die. Returns
 /// whether the attempt ran alone.
 fn crash(entry: &mut Entry) -> bool {
-    let engine =
-        run::Engine { context: 4096, owns_kv: true, load: None, draining: false, key: key() };
+    let engine = run::Engine {
+        context: 4096,
+        owns_kv: true,
+        shares_kv: false,
+        load: None,
+        draining: false,
+        key: key(),
+    };
     let (request, now, mut out) = (entry.open.clone().unwrap(), entry.now, Vec::new());
     let mut run = Run::start(entry.context.clone(), request, engine, now, &mut out).unwrap();
     run.handle(now, run::In::Admitted(Ok(())), &mut out);
     run.handle(now, run::In::EngineDied("boom".into()), &mut out);
     use run::Out::{Abort, Answer, Enqueue, Submit};
-    let [Enqueue(arrival), Submit(Kv::Own { .. }), Abort, Answer(answer)] = &out[..] else {
+    let [Enqueue(arrival), Submit(Kv::Own(_)), Abort, Answer(answer)] = &out[..] else {
         panic!("{out:?}")
     };
     entry.give(ask::In::Answer(answer.clone()));

@@ -30,6 +30,7 @@ pub(crate) fn config(slots: u32) -> Config {
         storage: storage_namespace(BLOCK as u32, 64),
         slots,
         context: 1_000,
+        owns_kv: false,
     };
     Config::new(spec, 5_000, STOP)
 }

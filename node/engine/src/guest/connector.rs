@@ -1,0 +1,282 @@
+//! The node's side of the vLLM connector (`python/dynamo_node`). `docs/formats.md` has the protocol.
+//!
+//! vLLM's scheduler asks which blocks of a request lie in DRAM and says which have become full. Its
+//! workers read the former from the DRAM pool, which they map read-only, and write the latter to a
+//! staging area. The node copies them from there into the pool.
+
+mod loans;
+mod messages;
+mod socket;
+#[cfg(test)]
+mod tests;
+
+pub(super) use loans::LoanId;
+pub(super) use socket::{Listener, remove_socket};
+
+use super::{GuestConfig, Outbox, lock, random};
+use crate::api::Job;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use kernels::Pool;
+use loans::Loans;
+use messages::{Hello, Layout, Message, Role};
+use protocol::block::{ContentDigest, SlotRef};
+use protocol::op::{Copied, EngineEvent, EngineOp, Grant, OwnKv};
+use protocol::prompt::PromptSources;
+use serde_json::{Value, json};
+use socket::Peer;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+/// The staging area takes half of the DRAM tier's size, within these bounds.
+const STAGING_BYTES_MAX: u64 = 1 << 30;
+const STAGING_BLOCKS_MIN: u32 = 4;
+/// Threads that copy and hash.
+const COPIERS: usize = 4;
+
+macro_rules! package {
+    ($($file:literal),*) => {
+        [$(($file, include_str!(concat!("../../../../python/dynamo_node/", $file)))),*]
+    };
+}
+const PACKAGE: [(&str, &str); 5] =
+    package!("__init__.py", "link.py", "scheduler.py", "vllm.py", "worker.py");
+
+/// Writes the Python package below `folder`; returns a `PYTHONPATH` that has it before `inherited`.
+pub(super) fn install(folder: &Path, inherited: Option<OsString>) -> io::Result<OsString> {
+    let package = folder.join("python/dynamo_node");
+    std::fs::create_dir_all(&package)?;
+    PACKAGE.iter().try_for_each(|(file, text)| std::fs::write(package.join(file), text))?;
+    let paths =
+        [folder.join("python").into()].into_iter().chain(inherited.filter(|it| !it.is_empty()));
+    Ok(paths.collect::<Vec<OsString>>().join(":".as_ref()))
+}
+
+/// The warning for an engine that runs without the connector.
+pub(super) fn unshared(why: &str) -> String {
+    format!("vLLM's KV blocks do not reach DRAM, NVMe or other nodes: {why}")
+}
+
+/// Answers an operation for a guest that runs without its connector in this life.
+pub(super) fn decline(op: &EngineOp, outbox: &Outbox) {
+    if let EngineOp::Import { op, .. } = *op {
+        outbox.tell(EngineEvent::Imported { op, copied: Copied::Unused });
+    }
+}
+
+/// What has been copied, and the seconds that it took.
+#[derive(Default, serde::Serialize)]
+struct Figures {
+    block_bytes: u64,
+    loaded_blocks: u64,
+    load_s: f64,
+    saved_blocks: u64,
+    save_s: f64,
+    copied_blocks: u64,
+    copy_s: f64,
+}
+
+struct State {
+    loans: Loans,
+    /// The tensor-parallel ranks that are connected, by data-parallel rank.
+    workers: BTreeMap<u32, BTreeSet<u32>>,
+    figures: Figures,
+}
+
+pub(super) struct Connector {
+    layout: Layout,
+    /// Names this life's pools, which the workers map.
+    session: String,
+    dram: Arc<Pool>,
+    staging: Arc<Pool>,
+    epoch: Instant,
+    state: Arc<Mutex<State>>,
+    copiers: Arc<Semaphore>,
+    outbox: Outbox,
+}
+
+impl Connector {
+    /// `Err` is a warning that says why there is none.
+    pub(super) fn new(
+        listener: &Listener,
+        config: &GuestConfig,
+        outbox: Outbox,
+    ) -> Result<Self, String> {
+        let storage = listener.storage();
+        let dram = config.dram.clone().ok_or_else(|| {
+            unshared(
+                "there is no DRAM tier for them; make dram.mib large enough and restart the node",
+            )
+        })?;
+        if storage != config.storage {
+            return Err(unshared("their layout has changed; restart the node"));
+        }
+        let most = u32::try_from(STAGING_BYTES_MAX / storage.block_bytes).unwrap_or(u32::MAX);
+        let slots = (dram.slots() / 2).min(most).max(STAGING_BLOCKS_MIN);
+        let staging = Pool::new(dram.slot_bytes(), slots).map_err(|error| {
+            unshared(&format!(
+                "there is no shared memory ({error}); allow memfd_create and raise the memory limit"
+            ))
+        })?;
+        let layout = listener.layout().clone();
+        let loans = Loans::new(&layout, slots, dram.slots(), outbox.clone());
+        let figures = Figures { block_bytes: storage.block_bytes, ..Figures::default() };
+        Ok(Self {
+            layout,
+            session: format!("{:032x}", random()),
+            dram,
+            staging,
+            epoch: config.epoch,
+            state: Arc::new(Mutex::new(State { loans, workers: BTreeMap::new(), figures })),
+            copiers: Arc::new(Semaphore::new(COPIERS)),
+            outbox,
+        })
+    }
+
+    /// Offers a job's blocks to the engine. The loan takes the job's guard.
+    pub(super) fn lend(&self, job: &mut Job, kv: &OwnKv, grant: Grant) -> LoanId {
+        let guard = std::mem::replace(&mut job.guard, Box::new(()));
+        lock(&self.state).loans.open(&job.prompt, kv, grant, guard)
+    }
+
+    pub(super) fn job_ended(&self, loan: LoanId) {
+        lock(&self.state).loans.job_ended(loan);
+    }
+
+    /// Where a prompt's tokens came from, once the engine has scheduled it.
+    pub(super) fn sources(&self, loan: LoanId) -> Option<PromptSources> {
+        lock(&self.state).loans.sources(loan)
+    }
+
+    pub(super) fn figures(&self) -> Value {
+        json!(lock(&self.state).figures)
+    }
+
+    pub(super) fn warning(&self) -> Option<String> {
+        let (state, all) = (lock(&self.state), self.layout.workers as usize);
+        let some = state.workers.values().map(BTreeSet::len).find(|some| *some < all)?;
+        Some(unshared(&format!(
+            "only {some} of its {all} workers have connected; all must run on this machine"
+        )))
+    }
+
+    pub(super) fn perform(&self, op: EngineOp, runtime: &Handle) {
+        let EngineOp::Export { op, from, to } = op else {
+            return lock(&self.state).loans.perform(&op);
+        };
+        let (state, outbox, copiers) =
+            (self.state.clone(), self.outbox.clone(), self.copiers.clone());
+        let (staging, dram) = (self.staging.clone(), self.dram.clone());
+        runtime.spawn(async move {
+            let permit = copiers.acquire_owned().await;
+            tokio::task::spawn_blocking(move || {
+                let began = Instant::now();
+                let digest = copy((&staging, from), (&dram, to));
+                let (mut state, _permit) = (lock(&state), permit);
+                state.figures.copied_blocks += 1;
+                state.figures.copy_s += began.elapsed().as_secs_f64();
+                state.loans.perform(&EngineOp::Discard(from));
+                outbox.tell(EngineEvent::Exported { op, digest });
+            });
+        });
+    }
+
+    /// Talks to one process of the engine. `Ok` if it was turned away; `Err` says why it is lost.
+    async fn talk(&self, mut peer: Peer, hello: Hello) -> io::Result<()> {
+        let Hello { group, role, .. } = hello;
+        let welcome =
+            json!({"session": self.session, "stride": Pool::stride(self.dram.slot_bytes())});
+        match role {
+            Role::Scheduler => peer.send(&welcome).await?,
+            Role::Worker { rank, layout } if layout == self.layout && rank < layout.workers => {
+                peer.send_with(&welcome, [self.dram.share(false)?, self.staging.share(true)?])
+                    .await?;
+                // It says when it has mapped them.
+                peer.receive::<Value>().await?;
+                if !lock(&self.state).workers.entry(group).or_default().insert(rank) {
+                    return Err(io::Error::other("two engines use one socket; give each its own"));
+                }
+            }
+            _ => return Ok(()),
+        }
+        loop {
+            let message = peer.receive().await?;
+            let answer = self.answer(group, message);
+            if let Some(answer) = answer {
+                peer.send(&answer).await?;
+            }
+        }
+    }
+
+    fn answer(&self, group: u32, message: Message) -> Option<Value> {
+        let State { loans, workers, figures } = &mut *lock(&self.state);
+        match message {
+            Message::Match { loan, have } => {
+                // A promised block must be loaded by every worker.
+                let whole = workers
+                    .get(&group)
+                    .is_some_and(|some| some.len() == self.layout.workers as usize);
+                let now = protocol::time::Time(self.epoch.elapsed().as_nanos() as u64);
+                Some(json!(whole.then(|| loans.claim(loan, have, now)).flatten()))
+            }
+            Message::Step { requests } => {
+                figures.loaded_blocks += requests
+                    .iter()
+                    .filter_map(|it| it.start)
+                    .map(|[_, n]| u64::from(n))
+                    .sum::<u64>();
+                let plan = loans.step(&requests);
+                figures.saved_blocks +=
+                    plan.requests.iter().map(|it| it.saves.len() as u64).sum::<u64>();
+                Some(json!(plan))
+            }
+            Message::End { loan } => {
+                loans.request_ended(loan);
+                None
+            }
+            Message::Done { step, load_s, save_s } => {
+                (figures.load_s, figures.save_s) =
+                    (figures.load_s + load_s, figures.save_s + save_s);
+                loans.done(step);
+                None
+            }
+        }
+    }
+}
+
+/// Copies a block and hashes it piece by piece, while each is in the CPU's cache.
+fn copy(
+    (staging, from): (&Arc<Pool>, SlotRef),
+    (dram, to): (&Arc<Pool>, SlotRef),
+) -> Option<ContentDigest> {
+    const PIECE: usize = 128 << 10;
+    let source = staging.reader(from.slot.0, from.generation.0).ok()?;
+    let (mut target, mut hasher) =
+        (dram.writer(to.slot.0, to.generation.0).ok()?, blake3::Hasher::new());
+    for (source, target) in source.chunks(PIECE).zip(target.chunks_mut(PIECE)) {
+        target.copy_from_slice(source);
+        hasher.update(target);
+    }
+    Some(ContentDigest(*hasher.finalize().as_bytes()))
+}
+
+/// Serves the engine's processes until one is lost, and says why. The engine is given up then: what
+/// it still reads or writes is unknown, and in its next life it has other salts.
+pub(super) async fn serve(connector: Option<&Connector>, listener: Option<Listener>) -> String {
+    let (Some(connector), Some(mut listener)) = (connector, listener) else {
+        return std::future::pending().await;
+    };
+    let mut peers = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            (peer, hello) = listener.next() => peers.push(connector.talk(peer, hello)),
+            Some(Err(error)) = peers.next() => return format!("its connector is gone: {error}"),
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! A constraint as servers take it: a JSON schema, or a structural tag of xgrammar, which vLLM and
+//! SGLang both use.
+
+use super::unsupported;
+use protocol::constraint::{Callable, Calls, Constraint, Form, Lead, Schema, TextForm};
+use protocol::prompt::Refusal;
+use serde_json::{Value, json};
+
+pub(super) enum Grammar {
+    /// The whole answer is JSON.
+    Schema(Value),
+    /// As JSON text.
+    Tag(String),
+}
+
+/// A server applies a grammar from its first token, so it cannot continue an answer.
+pub(super) fn of(constraint: &Constraint, resumed: u32) -> Result<Grammar, Refusal> {
+    if resumed > 0 {
+        return unsupported("the rest of a JSON answer or a forced call");
+    }
+    let form = match (&constraint.lead, &constraint.form) {
+        (Lead::None, Form::Text(form)) => return schema(text(form)).map(Grammar::Schema),
+        (_, Form::Text(form)) => json_text(text(form))?,
+        (_, Form::Calls(wanted)) => calls(wanted)?,
+        (_, Form::TextOrCalls(form, wanted)) => {
+            either(vec![json_text(text(form))?, calls(wanted)?])
+        }
+    };
+    let format = match &constraint.lead {
+        Lead::None => form,
+        Lead::Through(closes) => sequence(vec![reasoning("", closes), form]),
+        Lead::Maybe { opens, closes } => {
+            sequence(vec![json!({"type": "optional", "content": reasoning(opens, closes)}), form])
+        }
+    };
+    Ok(Grammar::Tag(json!({"type": "structural_tag", "format": format}).to_string()))
+}
+
+/// For a server that takes only a schema.
+pub(super) fn schema_only(constraint: &Constraint, resumed: u32) -> Result<Value, Refusal> {
+    match (&constraint.lead, &constraint.form) {
+        _ if resumed > 0 => unsupported("the rest of a JSON answer"),
+        (Lead::Through(_), _) => unsupported("JSON answers after reasoning"),
+        (_, Form::Calls(_)) => unsupported("a tool_choice that forces a call"),
+        (_, Form::TextOrCalls(..)) => unsupported("JSON answers together with tools"),
+        (_, Form::Text(form)) => schema(text(form)),
+    }
+}
+
+fn text(form: &TextForm) -> Option<&Schema> {
+    match form {
+        TextForm::JsonObject => None,
+        TextForm::JsonSchema(schema) => Some(schema),
+    }
+}
+
+fn schema(schema: Option<&Schema>) -> Result<Value, Refusal> {
+    let Some(schema) = schema else { return Ok(json!({"type": "object"})) };
+    serde_json::from_str(&schema.text).or_else(|_| unsupported("this schema"))
+}
+
+fn json_text(of: Option<&Schema>) -> Result<Value, Refusal> {
+    Ok(json!({"type": "json_schema", "json_schema": schema(of)?}))
+}
+
+fn sequence(elements: Vec<Value>) -> Value {
+    json!({"type": "sequence", "elements": elements})
+}
+
+fn either(elements: Vec<Value>) -> Value {
+    json!({"type": "or", "elements": elements})
+}
+
+fn reasoning(opens: &str, closes: &str) -> Value {
+    let tag =
+        json!({"type": "tag", "begin": opens, "content": {"type": "any_text"}, "end": closes});
+    sequence(vec![tag, json!({"type": "regex", "pattern": r"[\r\n]{0,4}"})])
+}
+
+fn calls(Calls { shape, begun, tools, parallel }: &Calls) -> Result<Value, Refusal> {
+    let (mut first, mut more) = (Vec::new(), Vec::new());
+    for Callable { name, parameters } in tools {
+        let arguments = json_text(parameters.as_ref())?;
+        let call = |head: &str| json!({"type": "tag", "begin": head, "content": arguments, "end": shape.close});
+        let head = format!("{}{}{}", shape.open, Value::from(&**name), shape.arguments);
+        first.extend(head.strip_prefix(begun).map(call));
+        more.push(call(&format!("{}{head}", shape.between)));
+    }
+    let more = parallel.then(|| json!({"type": "star", "content": either(more)}));
+    Ok(sequence([either(first)].into_iter().chain(more).collect()))
+}

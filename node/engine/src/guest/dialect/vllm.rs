@@ -1,0 +1,180 @@
+//! vLLM.
+
+use super::grammar::{self, Grammar};
+use super::{
+    Call, Dialect, Flag, OpenAi, Request, Setup, count, items, logprobs, sampling, tokens,
+};
+use crate::guest::GuestKind;
+use crate::guest::events::Feed;
+use crate::guest::reply::{Error, Reply};
+use crate::guest::server::Server;
+use protocol::event::INDEX_GRANULE;
+use protocol::prompt::Refusal;
+use reqwest::{Method, StatusCode};
+use serde_json::{Value, json};
+use std::path::Path;
+
+const GENERATE: &str = "/inference/v1/generate";
+const COMPLETIONS: &str = "/v1/completions";
+
+/// The first that takes a priority whatever its scheduling policy, and all fields that are sent.
+const TRIED: (u32, u32) = (0, 32);
+
+/// Remedies for a server that its operator started.
+pub(in crate::guest) const EVENTS_FLAG: &str = r#"--kv-events-config '{"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"ipc:///PRIVATE/DIR/events","replay_endpoint":"ipc:///PRIVATE/DIR/replay"}'"#;
+
+pub(in crate::guest) struct Vllm {
+    /// It has the route for token ids; otherwise they go through the Completions API.
+    pub(in crate::guest) generate: bool,
+    /// It does not refuse a priority.
+    pub(in crate::guest) priority: bool,
+}
+
+/// The value of `--kv-transfer-config` that loads the connector.
+pub(in crate::guest) fn connector_config(socket: &Path) -> Value {
+    json!({
+        "kv_connector": "Connector",
+        "kv_connector_module_path": "dynamo_node.vllm",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": {"socket": socket.to_string_lossy()},
+    })
+}
+
+/// The arguments after the command, and the flags after them.
+pub(in crate::guest) fn command_line(setup: &Setup<'_>) -> (Vec<String>, Vec<Flag>) {
+    let [endpoint, replay] = setup.events;
+    let events = json!({"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": endpoint, "replay_endpoint": replay});
+    let mut flags = vec![
+        ("--host", Some("127.0.0.1".into())),
+        ("--port", Some(setup.port.to_string())),
+        ("--served-model-name", Some(setup.name.into())),
+        ("--block-size", Some(INDEX_GRANULE.to_string())),
+        ("--kv-events-config", Some(events.to_string())),
+        ("--scheduling-policy", Some("priority".into())),
+        // With other requests in the batch, a long prompt gets only its share of each step.
+        ("--long-prefill-token-threshold", Some("256".into())),
+        ("--long-prefill-token-threshold-adaptive", None),
+        ("--enable-scale-out", None),
+        ("--enable-prompt-tokens-details", None),
+        ("--disable-uvicorn-access-log", None),
+    ];
+    flags.extend(setup.revision.map(|revision| ("--revision", Some(revision.into()))));
+    let connector = setup.connector.map(|socket| connector_config(socket).to_string());
+    flags.extend(connector.map(|config| ("--kv-transfer-config", Some(config))));
+    (vec!["serve".into(), setup.model.into()], flags)
+}
+
+/// As `--engine openai` it may be a proxy before several servers, so its events are not looked for.
+pub(in crate::guest) async fn examine(server: &mut Server) {
+    let endpoint = server.endpoint.clone();
+    let metrics = endpoint.ask(endpoint.get("/metrics")).await.unwrap_or_default();
+    let info = metrics.lines().find(|line| line.starts_with("vllm:cache_config_info{"));
+    let label = |name: &str| {
+        let mut pairs = info?.split(['{', ',', '}']).filter_map(|pair| pair.split_once('='));
+        Some(pairs.find(|(key, _)| *key == name)?.1.trim_matches('"'))
+    };
+    let number = |name| label(name).and_then(|text| text.parse::<u32>().ok()).unwrap_or(0);
+    server.block_tokens = number("block_size");
+    server.kv_tokens = number("num_gpu_blocks").saturating_mul(server.block_tokens);
+    if label("enable_prefix_caching") == Some("False") {
+        server.lacks("vLLM caches no prefixes; start it with --enable-prefix-caching");
+    }
+    let version = endpoint.json(endpoint.get("/version")).await.unwrap_or_default();
+    server.version = version["version"].as_str().map(str::to_owned);
+    let mut numbers = server.version.iter().flat_map(|text| text.split('.')).map(str::parse::<u32>);
+    let tried =
+        matches!((numbers.next(), numbers.next()), (Some(Ok(a)), Some(Ok(b))) if (a, b) >= TRIED);
+    let mut dialect = Vllm { generate: false, priority: tried };
+    if server.kind == GuestKind::Vllm {
+        if !tried {
+            let version = server.version.as_deref().unwrap_or("of an unknown version");
+            server.lacks(format!(
+                "vLLM {version} gets no priorities and may ignore JSON schemas; upgrade to 0.32 or later"
+            ));
+        }
+        // Without the flag the route is missing or forbidden; with it, this body is refused as bad.
+        let request = endpoint.request(Method::POST, GENERATE).json(&json!({}));
+        let status =
+            request.timeout(crate::guest::server::ANSWER_WITHIN).send().await.map(|it| it.status());
+        dialect.generate = tried
+            && matches!(status, Ok(StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY));
+        let sources = endpoint.json(endpoint.get("/kv_event_sources")).await.unwrap_or_default();
+        let sources = sources.as_object().into_iter().flatten();
+        let feed = |(rank, source): (&String, &Value)| {
+            let (events, replay) =
+                (source["endpoint"].as_str()?, source["replay_endpoint"].as_str());
+            Feed::new(&endpoint, rank.parse().ok()?, events, replay)
+        };
+        server.feeds = sources.filter_map(feed).collect();
+    }
+    server.dialect = Box::new(dialect);
+}
+
+impl Dialect for Vllm {
+    fn health(&self) -> &'static str {
+        "/health"
+    }
+
+    fn probe(&self) -> Option<(&'static str, Value)> {
+        Some((COMPLETIONS, json!({"prompt": [0], "max_tokens": 1})))
+    }
+
+    fn request(&self, call: &Call<'_>) -> Result<Request, Refusal> {
+        let job = call.job;
+        let mut params = sampling(job);
+        params["max_tokens"] = call.max_tokens.into();
+        params["seed"] = (job.sampling.seed % (1 << 63)).into();
+        params["logprobs"] = job.controls.logprobs.into();
+        if let Some(constraint) = &job.constraint {
+            params["structured_outputs"] = match grammar::of(constraint, job.resumed)? {
+                Grammar::Schema(schema) => json!({"json": schema}),
+                Grammar::Tag(tag) => json!({"structural_tag": tag}),
+            };
+        }
+        let (path, prompt, mut body) = if self.generate {
+            params["detokenize"] = false.into();
+            // The grammar covers the reasoning too.
+            (GENERATE, "token_ids", json!({"sampling_params": params, "reasoning_ended": true}))
+        } else {
+            params["return_token_ids"] = true.into();
+            params["return_tokens_as_token_ids"] = true.into();
+            params["skip_special_tokens"] = false.into();
+            (COMPLETIONS, "prompt", params)
+        };
+        body["model"] = job.controls.lora.as_deref().unwrap_or(call.model).into();
+        body["stream"] = true.into();
+        body["stream_options"] = json!({"include_usage": true});
+        body["cache_salt"] = call.salt.into();
+        if self.priority {
+            // Lower goes first.
+            body["priority"] = (-i64::from(job.priority)).into();
+        }
+        if let Some(loan) = call.loan {
+            body["kv_transfer_params"] = json!({"dynamo_node_loan": loan});
+        }
+        let header = call.rank.map(|rank| ("x-data-parallel-rank", rank.to_string()));
+        Ok(Request { path, header, body, prompt })
+    }
+
+    fn read(&self, event: &Value, reply: &mut Reply) -> Result<(), Error> {
+        let pieces = reply.pieces.len();
+        OpenAi::Plain.read(event, reply)?;
+        let choice = &event["choices"][0];
+        // Old versions return only text.
+        let Some(ids) = choice["token_ids"].as_array() else { return Ok(()) };
+        reply.pieces.truncate(pieces);
+        reply.tokens.extend(tokens(ids)?);
+        let told = &choice["logprobs"];
+        reply.logprobs.extend(items(&told["content"]).iter().map(|entry| {
+            let top = items(&entry["top_logprobs"]).iter();
+            logprobs(&entry["logprob"], top.map(|it| (count(&it["token_id"]), &it["logprob"])))
+        }));
+        let completions = items(&told["token_logprobs"]).iter().enumerate();
+        reply.logprobs.extend(completions.map(|(at, chosen)| {
+            let top = told["top_logprobs"][at].as_object().into_iter().flatten();
+            let id = |name: &str| name.strip_prefix("token_id:")?.parse().ok();
+            logprobs(chosen, top.map(|(name, value)| (id(name), value)))
+        }));
+        Ok(())
+    }
+}

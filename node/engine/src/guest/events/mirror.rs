@@ -1,0 +1,303 @@
+//! One rank's cache as its events tell it, under this cluster's names for prefixes.
+//!
+//! A prefix is usable if every cache group has what it needs there: all blocks, those of a sliding
+//! window, or the last one's state. The index gets the granules that lead to a usable prefix.
+
+use super::batch::{Batch, Event, Hash, Stored};
+use protocol::event::INDEX_GRANULE;
+use protocol::hash::{GRANULE, PrefixHash, RoutingKey, Token};
+use protocol::op::GuestEvent;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+/// More than any engine has.
+const HELD_MAX: usize = 16 << 20;
+const GROUPS_MAX: usize = 256;
+
+#[derive(Clone, Copy, PartialEq)]
+struct Group {
+    block_tokens: u32,
+    reach: u32,
+}
+
+/// The end of a prefix, from which the names of longer ones follow.
+#[derive(Clone)]
+struct End {
+    key: Arc<RoutingKey>,
+    tokens: u32,
+    /// The name of its full hash granules, and the tokens after them.
+    name: Option<PrefixHash>,
+    rest: Vec<Token>,
+    /// Its last index granule.
+    granule: Option<PrefixHash>,
+}
+
+impl End {
+    /// Returns the index granules that the tokens complete.
+    fn extend(&mut self, tokens: &[Token]) -> Vec<PrefixHash> {
+        let mut granules = Vec::new();
+        for token in tokens {
+            self.rest.push(*token);
+            self.tokens = self.tokens.saturating_add(1);
+            if self.rest.len() == GRANULE {
+                self.name = self.key.extend(self.name, &self.rest, &[]);
+                self.rest.clear();
+                granules.extend(self.name.filter(|_| self.tokens.is_multiple_of(INDEX_GRANULE)));
+            }
+        }
+        self.granule = granules.last().copied().or(self.granule);
+        granules
+    }
+}
+
+/// A block that is cached, or that cached blocks follow.
+struct Node {
+    parent: Option<Hash>,
+    children: Vec<Hash>,
+    end: End,
+    granules: Vec<PrefixHash>,
+    /// Tokens that must follow until no group needs a missing block any more.
+    gap: u32,
+    usable: bool,
+    /// Its children with support, plus one if it is usable. With support, its granules are told.
+    support: u32,
+}
+
+pub(in crate::guest) struct Mirror {
+    /// The engine can hold a block twice, and tells of each copy.
+    counts_copies: bool,
+    groups: BTreeMap<u32, Group>,
+    /// Tokens of a node.
+    block_tokens: u32,
+    /// Copies by group and hash.
+    held: HashMap<(u32, Hash), u32>,
+    nodes: HashMap<Hash, Node>,
+    /// The granules that were told, with the number of nodes that have each.
+    told: HashMap<PrefixHash, u32>,
+    changes: Vec<GuestEvent>,
+}
+
+impl Mirror {
+    pub(in crate::guest) fn new(counts_copies: bool) -> Self {
+        Self {
+            counts_copies,
+            groups: BTreeMap::new(),
+            block_tokens: 0,
+            held: HashMap::new(),
+            nodes: HashMap::new(),
+            told: HashMap::new(),
+            changes: Vec::new(),
+        }
+    }
+
+    pub(in crate::guest) fn holds(&self, granule: &PrefixHash) -> bool {
+        self.told.contains_key(granule)
+    }
+
+    /// Forgets all blocks without telling.
+    pub(in crate::guest) fn clear(&mut self) {
+        self.held.clear();
+        self.nodes.clear();
+        self.told.clear();
+    }
+
+    /// What a batch changes in the index; `None` if the mirror must be cleared. `owner` gives the key
+    /// of a first block that is this cluster's.
+    pub(in crate::guest) fn apply(
+        &mut self,
+        batch: &Batch,
+        owner: impl Fn(&Stored) -> Option<Arc<RoutingKey>>,
+    ) -> Option<Vec<GuestEvent>> {
+        let changed = self.learn_groups(batch) && !self.nodes.is_empty();
+        if changed || self.held.len() > HELD_MAX || self.groups.len() > GROUPS_MAX {
+            return None;
+        }
+        for event in &batch.events {
+            match event {
+                Event::Stored(stored) => self.store(stored, &owner),
+                Event::Removed { group, hashes } => {
+                    hashes.iter().for_each(|hash| self.remove(*group, *hash));
+                }
+                Event::Cleared => {
+                    self.changes.extend(self.told.keys().copied().map(GuestEvent::Evicted));
+                    self.clear();
+                }
+            }
+        }
+        Some(std::mem::take(&mut self.changes))
+    }
+
+    /// True if there is news. Blocks smaller than their group's are partial ones.
+    fn learn_groups(&mut self, batch: &Batch) -> bool {
+        let mut news = false;
+        for event in &batch.events {
+            if let Event::Stored(Stored { group, block_tokens, reach, .. }) = *event
+                && self.groups.get(&group).is_none_or(|known| known.block_tokens < block_tokens)
+            {
+                self.groups.insert(group, Group { block_tokens, reach });
+                news = true;
+            }
+        }
+        let longest = self.groups.values().max_by_key(|group| (group.reach, group.block_tokens));
+        self.block_tokens = longest.map_or(0, |group| group.block_tokens);
+        news
+    }
+
+    fn store(&mut self, stored: &Stored, owner: &impl Fn(&Stored) -> Option<Arc<RoutingKey>>) {
+        let size = stored.block_tokens;
+        if self.groups.get(&stored.group).is_none_or(|group| group.block_tokens != size) {
+            return;
+        }
+        if size == self.block_tokens && stored.hashes.len() * size as usize == stored.tokens.len() {
+            self.add_nodes(stored, owner);
+        }
+        for hash in &stored.hashes {
+            let copies = self.held.entry((stored.group, *hash)).or_default();
+            *copies = if self.counts_copies { copies.saturating_add(1) } else { 1 };
+            self.refresh(*hash);
+        }
+    }
+
+    /// Blocks after an unknown parent or under an unknown salt get no nodes.
+    fn add_nodes(&mut self, stored: &Stored, owner: &impl Fn(&Stored) -> Option<Arc<RoutingKey>>) {
+        let start = match stored.parent {
+            Some(parent) => self.nodes.get(&parent).map(|node| node.end.clone()),
+            None => owner(stored).map(|key| End {
+                key,
+                tokens: 0,
+                name: None,
+                rest: Vec::new(),
+                granule: None,
+            }),
+        };
+        let (Some(mut end), mut parent) = (start, stored.parent) else { return };
+        for (hash, tokens) in
+            stored.hashes.iter().zip(stored.tokens.chunks(self.block_tokens as usize))
+        {
+            let granules = end.extend(tokens);
+            match self.nodes.entry(*hash) {
+                // One hash for two prefixes: neither can be followed.
+                Entry::Occupied(known)
+                    if (known.get().parent, known.get().end.name) != (parent, end.name) =>
+                {
+                    return;
+                }
+                Entry::Occupied(_) => {}
+                Entry::Vacant(place) => {
+                    let (children, end, gap) = (Vec::new(), end.clone(), u32::MAX);
+                    place.insert(Node {
+                        parent,
+                        children,
+                        end,
+                        granules,
+                        gap,
+                        usable: false,
+                        support: 0,
+                    });
+                    self.node(parent).into_iter().for_each(|node| node.children.push(*hash));
+                }
+            }
+            parent = Some(*hash);
+        }
+    }
+
+    fn node(&mut self, hash: Option<Hash>) -> Option<&mut Node> {
+        self.nodes.get_mut(&hash?)
+    }
+
+    fn remove(&mut self, group: u32, mut hash: Hash) {
+        let Entry::Occupied(mut copies) = self.held.entry((group, hash)) else { return };
+        if *copies.get() > 1 {
+            return *copies.get_mut() -= 1;
+        }
+        copies.remove();
+        self.refresh(hash);
+        // A hole stays while blocks follow it: they are usable again once it is recomputed.
+        while self.nodes.get(&hash).is_some_and(|node| node.children.is_empty())
+            && !self.groups.keys().any(|group| self.held.contains_key(&(*group, hash)))
+            && let Some(parent) = self.nodes.remove(&hash).and_then(|node| node.parent)
+        {
+            let siblings = self.node(Some(parent)).map(|node| &mut node.children);
+            siblings.into_iter().for_each(|all| all.retain(|child| *child != hash));
+            hash = parent;
+        }
+    }
+
+    /// Judges a node anew, and those after it as far as that changes anything.
+    fn refresh(&mut self, hash: Hash) {
+        let mut next = vec![hash];
+        while let Some(hash) = next.pop() {
+            let Some(node) = self.nodes.get(&hash) else { continue };
+            let mut gap = match node.parent.and_then(|parent| self.nodes.get(&parent)) {
+                Some(Node { gap: u32::MAX, .. }) => u32::MAX,
+                parent => parent.map_or(0, |parent| parent.gap.saturating_sub(self.block_tokens)),
+            };
+            let mut aligned = true;
+            for (id, group) in &self.groups {
+                if !node.end.tokens.is_multiple_of(group.block_tokens) {
+                    aligned = false;
+                } else if !self.held.contains_key(&(*id, hash)) {
+                    gap = gap.max(group.reach);
+                }
+            }
+            let (Some(node), usable) = (self.node(Some(hash)), aligned && gap == 0) else {
+                continue;
+            };
+            if std::mem::replace(&mut node.gap, gap) != gap {
+                next.extend(&node.children);
+            }
+            match (std::mem::replace(&mut node.usable, usable), usable) {
+                (false, true) => self.support(hash),
+                (true, false) => self.withdraw(hash),
+                _ => {}
+            }
+        }
+    }
+
+    fn support(&mut self, hash: Hash) {
+        let (mut at, mut names, mut parent) = (Some(hash), Vec::new(), None);
+        while let Some(node) = self.node(at) {
+            node.support += 1;
+            if node.support > 1 {
+                parent = node.end.granule;
+                break;
+            }
+            names.extend(node.granules.iter().rev());
+            at = node.parent;
+        }
+        names.reverse();
+        names.iter().for_each(|name| *self.told.entry(*name).or_default() += 1);
+        match self.changes.last_mut() {
+            _ if names.is_empty() => {}
+            Some(GuestEvent::Cached { names: run, .. }) if run.last() == parent.as_ref() => {
+                run.append(&mut names);
+            }
+            _ => self.changes.push(GuestEvent::Cached { parent, names }),
+        }
+    }
+
+    fn withdraw(&mut self, hash: Hash) {
+        let mut at = Some(hash);
+        while let Some(node) = at.and_then(|hash| self.nodes.get_mut(&hash)) {
+            node.support -= 1;
+            if node.support > 0 {
+                return;
+            }
+            for name in node.granules.iter().rev() {
+                let Entry::Occupied(mut nodes) = self.told.entry(*name) else { continue };
+                *nodes.get_mut() -= 1;
+                if *nodes.get() == 0 {
+                    nodes.remove();
+                    self.changes.push(GuestEvent::Evicted(*name));
+                }
+            }
+            at = node.parent;
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.held.is_empty() && self.nodes.is_empty() && self.told.is_empty()
+    }
+}

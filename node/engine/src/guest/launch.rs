@@ -1,0 +1,357 @@
+//! Starts a guest or attaches to it, anew for each of its lives.
+
+use super::connector::{self, Listener};
+use super::dialect::{Setup, sglang, vllm};
+use super::events::Feed;
+use super::process::Process;
+use super::server::{Endpoint, Server, ServerError};
+use super::{lock, random};
+use protocol::block::{CacheRule, StorageNamespace};
+use protocol::event::INDEX_GRANULE;
+use protocol::id::EngineId;
+use reqwest::{Client, Url};
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::process::Command;
+
+/// Between two looks at an engine that loads, and between two lines about that.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+const PROGRESS_EVERY: Duration = Duration::from_secs(15);
+/// An engine that loads is given up when its log is silent for so long. Downloads are silent.
+const LOADING_SILENCE_MAX: Duration = Duration::from_secs(3600);
+/// Longest wait for the connector of a child, and of a server that may have none.
+const CONNECTOR_WITHIN: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(2)];
+
+/// Flags that the node must decide.
+const RESERVED: [&str; 5] = ["--host", "--port", "--uds", "--api-key", "--served-model-name"];
+/// With these, vLLM cannot publish KV events on a Unix socket.
+const DATA_PARALLEL: [&str; 4] = ["--data-parallel-size", "-dp", "--dp-size", "--dp"];
+/// Unless they are set: every listener on loopback, no reports to the engine's makers, a prompt log.
+const ENVIRONMENT: [(&str, &str); 4] = [
+    ("VLLM_HOST_IP", "127.0.0.1"),
+    ("GLOO_SOCKET_IFNAME", "lo"),
+    ("VLLM_NO_USAGE_STATS", "1"),
+    ("PYTHONUNBUFFERED", "1"),
+];
+
+/// Which engine a guest is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum GuestKind {
+    /// vLLM.
+    Vllm,
+    /// SGLang.
+    Sglang,
+    /// Any OpenAI-compatible server.
+    OpenAi,
+}
+
+impl GuestKind {
+    /// As `--engine` names it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Vllm => "vllm",
+            Self::Sglang => "sglang",
+            Self::OpenAi => "openai",
+        }
+    }
+}
+
+/// How to get at a guest.
+pub struct Settings {
+    /// Its number on this node.
+    pub engine: EngineId,
+    /// Which engine it is.
+    pub kind: GuestKind,
+    /// Where it runs.
+    pub place: Place,
+    /// Whether vLLM's blocks are to be shared.
+    pub connector: bool,
+    /// Longest wait for a test request.
+    pub stall: Duration,
+}
+
+/// Where a guest runs.
+pub enum Place {
+    /// Its operator has started it.
+    Attached {
+        /// Where.
+        endpoint: Endpoint,
+        /// Its name for the model.
+        model: String,
+        /// Its only model will do as well.
+        or_only: bool,
+        /// ZeroMQ addresses of its KV events and their replay, if it does not tell them.
+        events: Option<(String, Option<String>)>,
+        /// Where its connector looks for the node.
+        socket: PathBuf,
+    },
+    /// The node starts it.
+    Child(Launch),
+}
+
+/// How the node starts an engine.
+pub struct Launch {
+    /// The client to reach it with.
+    pub http: Client,
+    /// The program, and arguments before the node's; empty takes the engine's own name.
+    pub command: Vec<String>,
+    /// A path, or a repository on the hub.
+    pub model: String,
+    /// The repository's revision.
+    pub revision: Option<String>,
+    /// The served name.
+    pub name: String,
+    /// More flags.
+    pub args: Vec<String>,
+    /// More variables.
+    pub env: BTreeMap<String, String>,
+    /// Its port on loopback; 0 takes a free one.
+    pub port: u16,
+}
+
+/// A guest that answers.
+pub struct Opened {
+    /// What it serves.
+    pub server: Server,
+    pub(super) process: Option<Arc<Process>>,
+    pub(super) listener: Option<Listener>,
+}
+
+impl Opened {
+    /// The form of its blocks, as its connector tells it.
+    pub fn shared_storage(&self) -> Option<StorageNamespace> {
+        self.listener.as_ref().map(Listener::storage)
+    }
+
+    /// The form of blocks that stay in the engine.
+    pub fn private_storage(&self) -> StorageNamespace {
+        StorageNamespace {
+            block_tokens: self.server.block_tokens.next_multiple_of(16).max(INDEX_GRANULE),
+            kv_dtype: String::new(),
+            layout: "guest".into(),
+            block_bytes: 0,
+            parts: Vec::new(),
+            groups: vec![CacheRule::Full],
+        }
+    }
+}
+
+/// See the module's text.
+pub struct Launcher {
+    settings: Settings,
+    process: Mutex<Option<Arc<Process>>>,
+    /// Flags of the node's that this version of the engine does not have.
+    unknown: Mutex<Vec<&'static str>>,
+}
+
+fn has_flag(args: &[String], flag: &str) -> bool {
+    args.iter().any(|arg| arg.split('=').next().unwrap_or_default().replace('_', "-") == flag)
+}
+
+fn free_port(wanted: u16) -> Result<u16, ServerError> {
+    let bound = std::net::TcpListener::bind(("127.0.0.1", wanted)).and_then(|it| it.local_addr());
+    bound.map(|address| address.port()).map_err(|error| {
+        let help = "stop the program that has it, or set engine.server.port to another one or to 0";
+        ServerError::new(format_args!("the engine cannot have port {wanted}: {error}"), help)
+    })
+}
+
+fn unwritable(error: std::io::Error) -> ServerError {
+    let message = format!("cannot write to {}: {error}", std::env::temp_dir().display());
+    ServerError::new(
+        message,
+        "set TMPDIR to a folder with a short path that this user can write to",
+    )
+}
+
+impl Launcher {
+    /// Starts nothing yet.
+    pub fn new(settings: Settings) -> Self {
+        Self { settings, process: Mutex::default(), unknown: Mutex::default() }
+    }
+
+    /// Ends the last life, and returns when the engine has generated a token.
+    ///
+    /// # Errors
+    /// It does not start, cannot be reached or does not have the model.
+    pub async fn open(&self) -> Result<Opened, ServerError> {
+        self.stop().await;
+        let opened = match &self.settings.place {
+            Place::Attached { endpoint, model, or_only, events, socket } => {
+                let mut server = endpoint.examine(self.settings.kind, model, *or_only).await?;
+                if let Some((events, replay)) = events {
+                    server.feeds =
+                        Feed::new(endpoint, 0, events, replay.as_deref()).into_iter().collect();
+                }
+                self.finish(server, None, socket).await
+            }
+            Place::Child(launch) => loop {
+                let dropped = lock(&self.unknown).len();
+                match self.start(launch).await {
+                    Err(_) if lock(&self.unknown).len() > dropped => self.stop().await,
+                    opened => break opened,
+                }
+            },
+        };
+        if opened.is_err() {
+            self.stop().await;
+        }
+        opened
+    }
+
+    /// Returns when nothing is left of the engine, if the node started it.
+    pub async fn stop(&self) {
+        let process = lock(&self.process).clone();
+        match (process, &self.settings.place) {
+            (Some(process), _) => process.stop().await,
+            (_, Place::Attached { socket, .. }) => connector::remove_socket(socket),
+            _ => {}
+        }
+    }
+
+    async fn start(&self, launch: &Launch) -> Result<Opened, ServerError> {
+        let Settings { engine, kind, connector, .. } = self.settings;
+        if let Some(flag) = RESERVED.iter().find(|flag| has_flag(&launch.args, flag)) {
+            let help =
+                "leave it out; engine.server.port and engine.served_name set the port and the name";
+            return Err(ServerError::new(
+                format_args!("the node sets the engine's {flag} itself"),
+                help,
+            ));
+        }
+        let port = free_port(launch.port)?;
+        let private = std::fs::Permissions::from_mode(0o700);
+        let folder = tempfile::Builder::new()
+            .prefix("dynamo-")
+            .permissions(private)
+            .tempdir()
+            .map_err(unwritable)?;
+        let address = |name| match DATA_PARALLEL.iter().any(|flag| has_flag(&launch.args, flag)) {
+            true => free_port(0).map(|port| format!("tcp://127.0.0.1:{port}")),
+            false => Ok(format!("ipc://{}/{name}", folder.path().display())),
+        };
+        let (events, replay, socket) =
+            (address("events")?, address("replay")?, folder.path().join("connector"));
+        let setup = Setup {
+            model: &launch.model,
+            revision: launch.revision.as_deref(),
+            name: &launch.name,
+            port,
+            events: [&events, &replay],
+            connector: connector.then_some(&socket),
+        };
+        let (words, mut flags) = if kind == GuestKind::Vllm {
+            vllm::command_line(&setup)
+        } else {
+            sglang::command_line(&setup)
+        };
+        let unknown = lock(&self.unknown).clone();
+        flags.retain(|(flag, _)| !has_flag(&launch.args, flag) && !unknown.contains(flag));
+
+        let program = launch.command.first().map_or(kind.name(), String::as_str);
+        let mut command = Command::new(program);
+        command.args(launch.command.iter().skip(1)).args(words);
+        for (flag, value) in &flags {
+            command.arg(flag).args(value);
+        }
+        let key = Arc::new(zeroize::Zeroizing::new(format!("{:032x}", random())));
+        command
+            .args(&launch.args)
+            .envs(ENVIRONMENT.into_iter().filter(|(name, _)| std::env::var_os(name).is_none()));
+        command.envs(&launch.env).env("VLLM_API_KEY", key.as_str());
+        let inherited =
+            launch.env.get("PYTHONPATH").map(Into::into).or_else(|| std::env::var_os("PYTHONPATH"));
+        command
+            .env("PYTHONPATH", connector::install(folder.path(), inherited).map_err(unwritable)?);
+        let process = Process::start(engine, command, &folder.keep()).await.map_err(|error| {
+            let help = "install the engine and put it on PATH, or name its program in engine.server.command";
+            ServerError::new(format_args!("cannot run {program}: {error}"), help)
+        })?;
+        let process = Arc::new(process);
+        *lock(&self.process) = Some(process.clone());
+
+        let url = Url::parse(&format!("http://127.0.0.1:{port}"))
+            .map_err(|error| ServerError::new(error, "report this bug"))?;
+        let endpoint = Endpoint { http: launch.http.clone(), url, key: Some(key) };
+        let ready = async {
+            self.loaded(&endpoint, &process).await?;
+            let mut server = endpoint.examine(kind, &launch.name, false).await?;
+            server.pid = Some(process.pid);
+            if server.feeds.is_empty()
+                && flags.iter().any(|(flag, _)| *flag == "--kv-events-config")
+            {
+                server.feeds.extend(Feed::new(&endpoint, 0, &events, Some(&replay)));
+            }
+            if !unknown.is_empty() {
+                server.lacks(format!(
+                    "this version of the engine runs without {}; upgrade it",
+                    unknown.join(", ")
+                ));
+            }
+            self.finish(server, Some(process.clone()), &socket).await
+        };
+        tokio::select! {
+            opened = ready => opened,
+            error = process.exited() => {
+                let said = process.unknown_flags();
+                let ours = flags.iter().map(|(flag, _)| *flag).filter(|flag| has_flag(&said, flag));
+                lock(&self.unknown).extend(ours);
+                Err(error)
+            }
+        }
+    }
+
+    /// Waits until a child has loaded its model.
+    async fn loaded(&self, endpoint: &Endpoint, process: &Process) -> Result<(), ServerError> {
+        let (began, mut told) = (Instant::now(), Instant::now());
+        while endpoint.ask(endpoint.get("/health")).await.is_err() {
+            if process.silence() > LOADING_SILENCE_MAX {
+                let help = "run the engine by hand to see why, or download the model first";
+                return Err(ServerError::new("the engine hangs while it loads", help));
+            }
+            if told.elapsed() > PROGRESS_EVERY {
+                let seconds = began.elapsed().as_secs();
+                tracing::info!(
+                    engine = self.settings.engine.0,
+                    "the engine has been loading for {seconds} s"
+                );
+                told = Instant::now();
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Tests a server, waits for its connector and notes what it lacks.
+    async fn finish(
+        &self,
+        mut server: Server,
+        process: Option<Arc<Process>>,
+        socket: &Path,
+    ) -> Result<Opened, ServerError> {
+        let Settings { kind, connector, stall, .. } = self.settings;
+        server.probe(stall).await?;
+        let flag = if kind == GuestKind::Vllm { vllm::EVENTS_FLAG } else { sglang::EVENTS_FLAG };
+        if kind != GuestKind::OpenAi && server.feeds.is_empty() {
+            server.lacks(format!(
+                "the engine names no KV events that this machine can reach, so its cache is estimated \
+                 from the prompts sent to it; start it with {flag}, or set engine.server.events"
+            ));
+        } else if !server.feeds.iter().all(Feed::has_replay) {
+            server.lacks("a lost KV event will cost the engine's whole cache; add a replay_endpoint to its --kv-events-config");
+        }
+        let mut listener = None;
+        if kind == GuestKind::Vllm && connector {
+            let within = CONNECTOR_WITHIN[usize::from(process.is_none())];
+            let waited = match server.endpoint.is_local() {
+                true => Listener::wait(socket, within).await,
+                false => Err("it runs on another machine; start a node there".into()),
+            };
+            listener = waited.map_err(|why| server.lacks(connector::unshared(&why))).ok();
+        }
+        Ok(Opened { server, process, listener })
+    }
+}

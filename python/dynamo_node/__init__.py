@@ -1,0 +1,1 @@
+"""Lets vLLM share its KV blocks through dynamo-node. vLLM loads `dynamo_node.vllm.Connector`."""
