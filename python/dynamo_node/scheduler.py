@@ -111,7 +111,7 @@ class Scheduler:
             if loan.started and (full <= loan.next or loan.link is not self._link):
                 continue
             blocks, session = blocks_of(request_id), loan.link.welcome["session"]
-            start = None if loan.started else [loan.have, loan.loads]
+            start = None if loan.started else [max(loan.have, 0), loan.loads]
             plans.setdefault(session, Copies(session)).loads += zip(blocks[loan.have :], loan.slots[: loan.loads])
             if loan.link is self._link:
                 progress = {"loan": loan.id, "start": start, "full": full, "tokens": list(known[loan.told :])}

@@ -159,7 +159,8 @@ class Connector(base.KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
             "name": " ".join([*tags, digest.hexdigest()[:32]]),
         }
         warnings.filterwarnings("ignore", "The given buffer is not writable", module=__name__)
-        self._worker = Worker(self._path, self._group, vllm.distributed.get_tensor_model_parallel_rank(), layout, layers)
+        rank = vllm.distributed.get_tensor_model_parallel_rank()
+        self._worker = Worker(self._path, self._group, rank, layout, layers)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         if self._worker is not None and self.has_connector_metadata():

@@ -71,7 +71,7 @@ def nodes(folder, engines, connector):
             config.write_text(f"[dram]\nmib = 1024\n[nvme]\nmib = 0\n[engine.server]\n{server}\n")
             verb = ["join", f"127.0.0.1:{first}", "--token-file", data / "0/join-token"] if at else ["start"]
             flags = f"--http 127.0.0.1:{port} --listen 127.0.0.1:{free_port() if at else first} --engine-url {engine}"
-            command = [NODE, *verb, "--config", config, "--data-dir", data / str(at), "--engine", "vllm", *flags.split()]
+            command = [NODE, *verb, "--config", config, "--data-dir", data / str(at), "--engine=vllm", *flags.split()]
             stack.enter_context(running(command, data / f"{at}.log", port))()
         yield ports
 
@@ -101,8 +101,8 @@ def shared_prefix(folder):
     variables = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "TORCHDYNAMO_DISABLE": "1"}
     variables |= {"VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "VLLM_NO_USAGE_STATS": "1"}
     variables |= {"TMPDIR": str(folder), "PYTHONPATH": str(Path(__file__).resolve().parents[2] / "python")}
-    flags = "--served-model-name m --host 127.0.0.1 --dtype float32 --enforce-eager --max-model-len 2048 --block-size 64"
-    flags += " --kv-cache-memory-bytes 500000000 --enable-prompt-tokens-details --enable-scale-out"
+    flags = "--served-model-name m --host 127.0.0.1 --dtype float32 --enforce-eager --max-model-len 2048"
+    flags += " --block-size 64 --kv-cache-memory-bytes 500000000 --enable-prompt-tokens-details --enable-scale-out"
     with ExitStack() as stack:
         waits = []
         for at, port in enumerate(engines):

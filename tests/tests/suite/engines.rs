@@ -80,11 +80,16 @@ async fn events_tell_of_evictions_and_lost_ones_are_replayed_or_else_clear_the_c
             compute(&cluster, 0, &words(seed, 100)).await;
         }
         holds(&cluster, 0, &a, 0).await;
+
+        holds(&cluster, 0, &b, compute(&cluster, 0, &b).await).await;
+        fault(&cluster, 0, json!({"renumber": true})).await;
+        compute(&cluster, 0, &c).await;
+        holds(&cluster, 0, &b, 0).await;
     }
 }
 
 #[tokio::test]
-async fn silent_events_are_reported_and_the_cache_is_estimated_until_they_come_again() {
+async fn silent_or_late_events_are_reported_and_the_cache_is_estimated_while_there_are_none() {
     let cluster = Cluster::mixed(vec![node("sglang", "")]).await;
     fault(&cluster, 0, json!({"mute": true})).await;
     compute(&cluster, 0, &words(1, 200)).await;
@@ -94,6 +99,9 @@ async fn silent_events_are_reported_and_the_cache_is_estimated_until_they_come_a
     compute(&cluster, 0, &words(3, 200)).await;
     holds(&cluster, 0, &words(2, 200), 0).await;
     assert_eq!(engine(&cluster, 0).await["warnings"], json!([]));
+    fault(&cluster, 0, json!({"late": 11})).await;
+    compute(&cluster, 0, &words(4, 200)).await;
+    warns(&cluster, 0, "behind").await;
 }
 
 #[tokio::test]

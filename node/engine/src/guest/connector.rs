@@ -111,7 +111,7 @@ impl Connector {
         let storage = listener.storage();
         let dram = config.dram.clone().ok_or_else(|| {
             unshared(
-                "there is no DRAM tier for them; make dram.mib large enough and restart the node",
+                "the node has no DRAM tier for them; restart it, with a dram.mib that holds many blocks",
             )
         })?;
         if storage != config.storage {

@@ -26,7 +26,7 @@ pub(super) trait Dialect: Send + Sync {
     }
 
     /// Route and body of a request for one token, if the engine is to be tested with one.
-    fn probe(&self) -> Option<(&'static str, Value)>;
+    fn probe(&self, model: &str) -> Option<(&'static str, Value)>;
 
     /// A job as a request. What the engine would ignore is refused.
     fn request(&self, call: &Call<'_>) -> Result<Request, Refusal>;

@@ -87,7 +87,7 @@ impl Shared {
         loop {
             sleep(CHECK_EVERY).await;
             self.check().await;
-            if lock(&self.state).failures >= FAILURES_MAX && self.server.dialect.probe().is_some() {
+            if lock(&self.state).failures >= FAILURES_MAX && self.is_probed() {
                 // The requests may have been at fault, and a restart takes minutes.
                 match self.server.probe(stall).await {
                     Ok(()) => lock(&self.state).failures = 0,
@@ -99,12 +99,16 @@ impl Shared {
         }
     }
 
+    fn is_probed(&self) -> bool {
+        self.server.dialect.probe(&self.server.model).is_some()
+    }
+
     /// Counts a request that the server failed. One that still runs others is not given up.
     pub(super) fn failed(&self, refusal: &Refusal) {
         tracing::warn!(%refusal, "the engine's server failed a request");
         let mut state = lock(&self.state);
         state.failures += 1;
-        let probed = self.server.dialect.probe().is_some();
+        let probed = self.is_probed();
         if state.failures >= FAILURES_MAX && state.load.running <= 1 && !probed {
             let reason =
                 format!("its server failed {} requests in a row: {refusal}", state.failures);

@@ -22,6 +22,8 @@ use tokio::time::timeout;
 
 /// While a client does not read, the engine is taken to make progress so often.
 const BLOCKED_EVERY: Duration = Duration::from_millis(100);
+/// The TTFT of a shorter prefill is mostly overhead, and tells nothing about its rate.
+const MEASURED_TOKENS_MIN: u32 = 256;
 /// Longest wait for the body of an error.
 const ERROR_WITHIN: Duration = Duration::from_secs(10);
 
@@ -302,7 +304,9 @@ impl Running {
             return;
         };
         let (prefill, elapsed) = (computed as usize, first - self.sent);
-        meter.step(Step { prefill, decode: 0, context: 0, elapsed });
+        if computed >= MEASURED_TOKENS_MIN {
+            meter.step(Step { prefill, decode: 0, context: 0, elapsed });
+        }
         if let Some(elapsed) = first.elapsed().checked_div(self.tokens.saturating_sub(1)) {
             meter.step(Step { prefill: 0, decode: 1, context: 0, elapsed });
         }

@@ -102,8 +102,9 @@ impl Process {
         mut command: Command,
         folder: &Path,
     ) -> io::Result<Self> {
-        let mut keeper = Command::new("/bin/sh");
-        keeper.args(["-c", include_str!("keeper.sh"), "keeper"]).arg(folder).process_group(0);
+        let (mut keeper, script) = (Command::new("/bin/sh"), folder.join("keeper.sh"));
+        std::fs::write(&script, include_str!("keeper.sh"))?;
+        keeper.arg(script).arg(folder).process_group(0);
         let mut keeper =
             keeper.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let (output, input) = io::pipe()?;
@@ -123,6 +124,7 @@ impl Process {
         let (exited, exit) = watch::channel(None);
         tokio::spawn(async move {
             let status = child.wait().await.unwrap_or_default();
+            tracing::info!(engine = engine.0, pid, "the engine's process ended ({status})");
             let _ = tokio::time::timeout(LOG_WITHIN, relay).await;
             exited.send_replace(Some(status));
         });

@@ -220,7 +220,7 @@ impl Server {
 
     /// Has it generate one token, if its dialect has a way to.
     pub(super) async fn probe(&self, within: Duration) -> Result<(), ServerError> {
-        let Some((path, body)) = self.dialect.probe() else { return Ok(()) };
+        let Some((path, body)) = self.dialect.probe(&self.model) else { return Ok(()) };
         let request = self.endpoint.request(Method::POST, path).json(&body).timeout(within);
         let help = "see the engine's log, and restart it if it hangs";
         let error = |error: ServerError| {

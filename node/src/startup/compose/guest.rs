@@ -27,6 +27,8 @@ const PREFILL_TOKENS: u32 = 32_768;
 /// For a server that tells neither: vLLM's batch, and a cache of so many full contexts.
 const MAX_BATCH: u32 = 256;
 const CONTEXTS: u32 = 8;
+/// More than any engine holds; the node takes some hundred bytes for each 64.
+const KV_TOKENS_MAX: u32 = 1 << 28;
 /// Servers close idle connections, uvicorn after 5 s; one that closes under a request would fail it.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
@@ -65,8 +67,9 @@ pub(super) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
             "set engine.server.context to the most tokens of prompt plus answer that it takes",
         )
     })?;
-    let kv_tokens =
-        choose([given.kv_tokens, server.kv_tokens]).unwrap_or(context.saturating_mul(CONTEXTS));
+    let kv_tokens = choose([given.kv_tokens, server.kv_tokens])
+        .unwrap_or(context.saturating_mul(CONTEXTS))
+        .min(KV_TOKENS_MAX);
     let max_batch = choose([given.max_batch, server.max_batch])
         .unwrap_or(MAX_BATCH.saturating_mul(server.ranks()));
     tracing::info!(

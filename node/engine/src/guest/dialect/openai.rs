@@ -83,7 +83,7 @@ impl Dialect for OpenAi {
     }
 
     /// A test request would displace a prompt from one of their few cache slots.
-    fn probe(&self) -> Option<(&'static str, Value)> {
+    fn probe(&self, _: &str) -> Option<(&'static str, Value)> {
         None
     }
 

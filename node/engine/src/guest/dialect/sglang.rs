@@ -81,7 +81,7 @@ impl Dialect for Sglang {
         "/v1/models"
     }
 
-    fn probe(&self) -> Option<(&'static str, Value)> {
+    fn probe(&self, _: &str) -> Option<(&'static str, Value)> {
         Some((GENERATE, json!({"input_ids": [0], "sampling_params": {"max_new_tokens": 1}})))
     }
 

@@ -115,8 +115,8 @@ impl Dialect for Vllm {
         "/health"
     }
 
-    fn probe(&self) -> Option<(&'static str, Value)> {
-        Some((COMPLETIONS, json!({"prompt": [0], "max_tokens": 1})))
+    fn probe(&self, model: &str) -> Option<(&'static str, Value)> {
+        Some((COMPLETIONS, json!({"model": model, "prompt": [0], "max_tokens": 1})))
     }
 
     fn request(&self, call: &Call<'_>) -> Result<Request, Refusal> {
