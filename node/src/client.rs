@@ -77,6 +77,7 @@ async fn send(
         }
         404 if admin => CHECK_NODE,
         _ if message.is_none() => CHECK_NODE,
+        503 if admin => "try again when the node has printed `ready`",
         _ => "run `dynamo-node status` to check the state of the cluster",
     };
     // Proxies, other servers and older nodes answer in plain text or HTML.

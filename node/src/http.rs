@@ -19,12 +19,13 @@ use axum::{Json, Router};
 use protocol::id::RequestId;
 use serde_json::json;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 use tls::Certificate;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_rustls::TlsAcceptor;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Connections that may wait to be accepted: a rack of agents comes back at once.
 /// With 128, accepting 10,000 connections took 64 s, spent waiting for retransmissions.
@@ -78,6 +79,35 @@ impl Listeners {
         self.main
             .local_addr()
             .map_err(|e| Fault::new(e, "cannot get the HTTP listener's address; try again"))
+    }
+
+    /// Answers every request with 503 until the result is dropped.
+    pub(crate) fn say_loading(&self, config: &HttpConfig) -> DropGuard {
+        let loading = async |request: Request| {
+            let message = "the node is loading its model; its log shows the progress";
+            let status = StatusCode::SERVICE_UNAVAILABLE;
+            ([(header::RETRY_AFTER, "5")], error(&request, status, "api_error", message))
+        };
+        let (stop, idle) = (CancellationToken::new(), Duration::from_secs(config.idle_s));
+        let tls = self.tls.as_ref().map(|(acceptor, _)| acceptor.clone());
+        for (listener, tls) in
+            [(&self.main, tls)].into_iter().chain(self.admin.iter().map(|it| (it, None)))
+        {
+            let copy = listener.as_fd().try_clone_to_owned();
+            // Without a copy, requests wait for the node.
+            if let Ok(copy) = copy.and_then(|copy| TcpListener::from_std(copy.into())) {
+                let router = Router::new().fallback(loading);
+                tokio::spawn(serving::serve(
+                    copy,
+                    router,
+                    idle,
+                    tls,
+                    Drain::default(),
+                    stop.clone(),
+                ));
+            }
+        }
+        stop.drop_guard()
     }
 
     /// Serves until the node stops.

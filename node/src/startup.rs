@@ -12,11 +12,13 @@ use protocol::id::{Incarnation, NodeId};
 use protocol::sign::Keypair;
 use protocol::trust::{JoinToken, LABEL_ISSUER, TokenFields, UnixTime};
 use protocol::wire::handshake::{Hello, VERSION, VERSION_MIN};
+use protocol::wire::join::{Admission, JoinRefusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tiers::{Identity, IdentityError, Opening, Records};
 
 mod compose;
@@ -28,6 +30,7 @@ mod reconnect;
 /// How long the first token of a cluster is valid, and how many nodes it admits per member.
 const FIRST_TOKEN_SECONDS: u64 = 30 * 24 * 3600;
 const FIRST_TOKEN_USES: u32 = 256;
+const JOIN_RETRY: Duration = Duration::from_secs(1);
 /// A node that has just moved counts as started so much later. Of two processes with one identity the
 /// earlier wins, and that must be the original even if it is rebooting or its clock is ahead.
 const MOVED_YIELDS_MS: u64 = 10 * 60 * 1000;
@@ -293,6 +296,26 @@ pub(crate) async fn join(args: &JoinArgs) -> Result<(), Fault> {
     compose::run(home, membership, addresses).await
 }
 
+/// A member admits nobody while its model loads, which can take many minutes.
+async fn join_when_ready(
+    address: SocketAddr,
+    token: &JoinToken,
+    keypair: &Keypair,
+) -> Result<Admission, transfer::JoinError> {
+    let mut waits = false;
+    loop {
+        match transfer::join(address, token, keypair).await {
+            Err(transfer::JoinError::Refused(busy @ JoinRefusal::Busy)) => {
+                if !std::mem::replace(&mut waits, true) {
+                    tracing::info!("waiting for {address}: {busy}");
+                }
+                tokio::time::sleep(JOIN_RETRY).await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
 /// Proves the token to a member and takes what it gives.
 async fn admission(
     home: &Home,
@@ -311,7 +334,7 @@ async fn admission(
     }
     let mut last = None;
     for address in addresses {
-        match transfer::join(*address, &token, &home.keypair).await {
+        match join_when_ready(*address, &token, &home.keypair).await {
             Ok(admission) => {
                 let membership = Membership::admitted(token.fields.issuer, &admission);
                 for (cert, contact) in admission.members.clone() {

@@ -17,6 +17,8 @@ use std::time::Duration;
 const LAST: usize = 4;
 /// Memory for earlier prompts, in bytes.
 const MEMORY: u64 = 64 << 20;
+/// What a session takes beside its prompts.
+const SESSION_BYTES: usize = 1024;
 /// Requests that can be asked about.
 const REQUESTS: u64 = 4096;
 /// How long.
@@ -80,9 +82,12 @@ impl Misses {
         let sessions = moka::sync::Cache::builder()
             .weigher(|_, session: &Session| {
                 let earlier = session.lock().unwrap_or_else(PoisonError::into_inner);
-                let bytes =
-                    |one: &Earlier| size_of_val(&one.prefix[..]) + size_of_val(&one.tokens[..]);
-                u32::try_from(earlier.iter().map(bytes).sum::<usize>() + 256).unwrap_or(u32::MAX)
+                let bytes = |one: &Earlier| {
+                    one.prefix.capacity() * size_of::<PrefixHash>()
+                        + one.tokens.capacity() * size_of::<Token>()
+                };
+                let bytes = earlier.iter().map(bytes).sum::<usize>() + SESSION_BYTES;
+                u32::try_from(bytes).unwrap_or(u32::MAX)
             })
             .max_capacity(MEMORY)
             .time_to_live(REMEMBERED)

@@ -156,6 +156,12 @@ impl EngineList {
                 "use kind = \"none\" for no engine, or more nodes for more",
             ));
         }
+        let mut ports = std::collections::BTreeSet::new();
+        let mut given = self.0.iter().map(|engine| engine.server.port).filter(|port| *port != 0);
+        if let Some(port) = given.find(|port| !ports.insert(*port)) {
+            let help = "give each its own engine.server.port, or leave the key out";
+            return Err(Fault::usage(format!("two engines have port {port}"), help));
+        }
         self.0.iter().try_for_each(EngineConfig::check)
     }
 }

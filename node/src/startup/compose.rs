@@ -7,6 +7,7 @@ use crate::actors::engine::{Started, Starter};
 use crate::actors::shell::{Mail, Parts, Shell, Wired};
 use crate::catalog::{Catalog, Own};
 use crate::clock::Clock;
+use crate::config::Kind;
 use crate::engines::Engines;
 use crate::fault::Fault;
 use crate::files::{read_secret, write_secret};
@@ -216,12 +217,16 @@ pub(super) async fn run(
         rim_happened,
     )?;
     let _ = rim_commands.try_send(rim::Command::Dial(peers));
+    // A guest can load for many minutes. For the other engines, requests wait.
+    let guests = home.config.engine.0.iter().any(|engine| matches!(engine.kind, Kind::Guest(_)));
+    let loading = guests.then(|| listeners.say_loading(&home.config.http));
     let (home, served) = tokio::task::spawn_blocking(move || {
         let served = engines::start(&home.config, clock);
         served.map(|served| (home, served))
     })
     .await
     .map_err(internal)??;
+    drop(loading);
     let (news, news_orders) = mpsc::unbounded_channel();
     let (fetches, fetch_orders) = mpsc::unbounded_channel();
     let engines = Arc::new(Engines::default());

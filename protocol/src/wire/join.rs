@@ -93,7 +93,7 @@ pub enum JoinRefusal {
         "a live member has this identity; start with a data folder of its own or --new-identity"
     )]
     Twin,
-    /// Too many joins at once.
-    #[error("too many nodes are joining; try again in a few seconds")]
+    /// It is not ready, or has too many joins at once.
+    #[error("the member is still loading its model, or too many nodes are joining")]
     Busy,
 }

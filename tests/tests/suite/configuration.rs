@@ -60,7 +60,6 @@ fn wrong_arguments() {
     let bench = Bench::new();
     for (arguments, word) in [
         ("start --http nonsense", "nonsense"),
-        ("start --engine vllm", "vllm"),
         ("start --engine steam", "steam"),
         ("start --policy fastest", "fastest"),
         ("start --modle x", "--modle"),

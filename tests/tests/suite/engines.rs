@@ -320,6 +320,26 @@ async fn a_node_runs_several_engines_and_models_and_goes_without_one_that_fails(
     }
 }
 
+#[tokio::test]
+async fn while_its_engine_loads_a_node_says_so_and_a_join_waits() {
+    let (bench, (http, listen)) = (Bench::new(), ports());
+    let loads = format!("--fake-load {}", bench.path("loaded").display());
+    bench.file("a.toml", format!("[engine]\n{}", section("vllm", &loads)));
+    let addresses = format!("--http 127.0.0.1:{http} --listen 127.0.0.1:{listen}");
+    let first = bench.spawn(&format!("start --data-dir a --config a.toml {addresses}"));
+    let models = async || {
+        crate::kit::http().get(format!("http://127.0.0.1:{http}/v1/models")).send().await.ok()
+    };
+    assert_eq!(eventually("it answers", models).await.status(), 503);
+    bench.run(&format!("status --node {http}")).refused_with(1, &["loading its model", "ready"]);
+    let flags = format!("--token-file a/join-token --data-dir b --engine none {}", free_ports());
+    let second = bench.spawn(&format!("join 127.0.0.1:{listen} {flags}"));
+    eventually("it waits", async || second.stderr().contains("still loading").then_some(())).await;
+    bench.file("loaded", "");
+    let _ready = (first.ready().await, second.ready().await);
+    assert_eq!(models().await.unwrap().status(), 200);
+}
+
 #[test]
 fn an_engine_that_does_not_start_is_explained_with_a_remedy() {
     let (bench, taken) = (Bench::new(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());

@@ -159,6 +159,9 @@ fn free_port(wanted: u16) -> Result<u16, ServerError> {
     })
 }
 
+/// A Unix socket's path has at most 107 bytes, and vLLM names its own with UUIDs.
+const FOLDER_MAX: usize = 107 - 37;
+
 fn unwritable(error: std::io::Error) -> ServerError {
     let message = format!("cannot write to {}: {error}", std::env::temp_dir().display());
     ServerError::new(
@@ -207,7 +210,9 @@ impl Launcher {
         let process = lock(&self.process).clone();
         match (process, &self.settings.place) {
             (Some(process), _) => process.stop().await,
-            (_, Place::Attached { socket, .. }) => connector::remove_socket(socket),
+            (_, Place::Attached { socket, endpoint, .. }) if endpoint.is_local() => {
+                connector::remove_socket(socket);
+            }
             _ => {}
         }
     }
@@ -229,6 +234,9 @@ impl Launcher {
             .permissions(private)
             .tempdir()
             .map_err(unwritable)?;
+        if folder.path().as_os_str().len() > FOLDER_MAX {
+            return Err(unwritable(std::io::Error::other("the path is too long for a socket")));
+        }
         let address = |name| match DATA_PARALLEL.iter().any(|flag| has_flag(&launch.args, flag)) {
             true => free_port(0).map(|port| format!("tcp://127.0.0.1:{port}")),
             false => Ok(format!("ipc://{}/{name}", folder.path().display())),

@@ -67,6 +67,12 @@ pub(super) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
             "set engine.server.context to the most tokens of prompt plus answer that it takes",
         )
     })?;
+    if server.context > 0 && context > server.context {
+        tracing::warn!(
+            "engine.server.context is above the server's {} tokens; lower it",
+            server.context
+        );
+    }
     let kv_tokens = choose([given.kv_tokens, server.kv_tokens])
         .unwrap_or(context.saturating_mul(CONTEXTS))
         .min(KV_TOKENS_MAX);

@@ -158,7 +158,7 @@ impl Listener {
         };
         let layout = timeout(within, first).await.map_err(|_| {
             format!(
-                "no connector is loaded; pip install the python folder of dynamo-node's source beside \
+                "no connector is loaded, or another node has it; pip install the python folder of dynamo-node's source beside \
                  vLLM, start that with --kv-transfer-config '{}', and restart the node",
                 vllm::connector_config(path)
             )

@@ -54,6 +54,9 @@ pub(in crate::guest) fn command_line(setup: &Setup<'_>) -> (Vec<String>, Vec<Fla
         // With other requests in the batch, a long prompt gets only its share of each step.
         ("--long-prefill-token-threshold", Some("256".into())),
         ("--long-prefill-token-threshold-adaptive", None),
+        // Otherwise the first constrained request picks the backend for all, and only this one
+        // reads structural tags.
+        ("--structured-outputs-config", Some(json!({"backend": "xgrammar"}).to_string())),
         ("--enable-scale-out", None),
         ("--enable-prompt-tokens-details", None),
         ("--disable-uvicorn-access-log", None),
