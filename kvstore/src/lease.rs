@@ -60,6 +60,8 @@ pub(crate) struct Lease {
     pub(crate) blocks: Vec<LeasedBlock>,
     /// The first block that is not in the engine's tree.
     pub(crate) frontier: usize,
+    /// The blocks before this one were in DRAM or on their way there when it was last looked.
+    pub(crate) passed: usize,
     /// False once a block could not be named: those after it stay private.
     pub(crate) naming: bool,
     /// Operations for the sequence, until the engine has it.
@@ -97,6 +99,7 @@ impl Lease {
             wishes,
             frontier: blocks.iter().take_while(|block| block.fill == Fill::Full).count(),
             blocks,
+            passed: 0,
             naming: true,
             held_back: Some(Vec::new()),
             inbound: Vec::new(),

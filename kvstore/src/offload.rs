@@ -1,7 +1,7 @@
 //! Full blocks: named, put into the engine's tree, written through to DRAM.
 
 use crate::inbound::{Arrival, Cause, Source};
-use crate::lease::{Fill, Lease};
+use crate::lease::{Fill, Lease, LeasedBlock};
 use crate::messages::Out;
 use crate::ops::Export;
 use crate::store::{EngineState, Store};
@@ -176,18 +176,27 @@ impl Store {
         if !state.uses_dram || self.dram.counts().total() == 0 || self.buggify.skips_offload() {
             return;
         }
-        let named = lease.blocks.iter().take(lease.frontier).enumerate().rev();
-        let keys = named.map_while(|(index, block)| Some((index, state.key(block.name?))));
-        let absent = keys.take_while(|(_, key)| self.dram.find(key).is_none());
-        // What is on its way is passed over, not stopped at: it may wait for one before it.
-        let missing = absent.filter(|(_, key)| !self.inbound.contains(key));
-        let missing: Vec<(usize, BlockKey)> = missing.collect();
-        for (index, key) in missing.into_iter().rev().take(EXPORTS_AT_ONCE) {
+        let key = |block: &LeasedBlock| Some(state.key(block.name?));
+        let named = lease.blocks.get(..lease.frontier).unwrap_or_default();
+        // DRAM holds a block only with all before it.
+        let first =
+            named.partition_point(|it| key(it).is_some_and(|key| self.dram.find(&key).is_some()));
+        // If the first missing block is on its way, so are those after it that were passed before.
+        let coming = named.get(first).and_then(key).is_some_and(|key| self.inbound.contains(&key));
+        let from = if coming { lease.passed.max(first) } else { first };
+        let keys =
+            named.iter().enumerate().skip(from).map_while(|(index, it)| Some((index, key(it)?)));
+        let missing = keys.filter(|(_, key)| !self.inbound.contains(key));
+        let missing: Vec<(usize, BlockKey)> = missing.take(EXPORTS_AT_ONCE).collect();
+        let mut passed = missing.get(EXPORTS_AT_ONCE - 1).map_or(named.len(), |(last, _)| last + 1);
+        for (index, key) in missing {
             if !self.export(now, id, index, key, out) {
                 self.counters.offload_skipped += 1;
-                return;
+                passed = index;
+                break;
             }
         }
+        self.leases.get_mut(&id).into_iter().for_each(|lease| lease.passed = passed);
     }
 
     fn export(

@@ -112,6 +112,26 @@ fn a_failed_copy_is_made_again_later() {
 }
 
 #[test]
+fn a_long_prompt_reaches_dram_whichever_of_its_many_pending_exports_fails() {
+    for failing in [0, 70, 198] {
+        let mut world = World::new(Setup { slots: 256, dram: 256, ..Setup::default() });
+        let tokens = prompt(1, 200 * 16);
+        let grant = start(&mut world, &tokens, 100);
+        (0..200).for_each(|_| assert!(world.compute(grant.lease, false)));
+        assert_eq!(world.engine_ops.len(), 200);
+        world.perform(failing, false);
+        for _ in 0..5 {
+            world.perform_all();
+            assert!(world.compute(grant.lease, false));
+        }
+        world.perform_all();
+        assert_eq!(world.run(Name::Dram, &tokens), 200, "{failing}");
+        world.finish(grant.lease);
+        world.settle();
+    }
+}
+
+#[test]
 fn without_room_in_dram_a_block_is_not_written_through() {
     let mut world = World::new(Setup { dram: 3, ..Setup::default() });
     world.serve(&prompt(1, 40), 1);
