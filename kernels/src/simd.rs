@@ -4,7 +4,8 @@
 ///
 /// `LANES` is the number of f32 in one vector register; it guides the choice of tile sizes and must
 /// never change a result. Implementations are `#[inline(always)]`, so that they are compiled anew
-/// for each width. Products and sums are not fused: each width gives the same bits.
+/// for each width. Products and sums are fused only where the product is exact, so each width gives
+/// the same bits. With 8 lanes or more, `mul_add` is one instruction.
 pub trait Vectorised {
     /// What it computes.
     type Out;
@@ -14,14 +15,24 @@ pub trait Vectorised {
 
 /// Runs `work` with the widest vectors of this processor.
 pub fn widest<W: Vectorised>(work: W) -> W::Out {
+    up_to(16, work)
+}
+
+/// Runs `work` with the widest vectors of this processor that have at most so many lanes.
+pub fn up_to<W: Vectorised>(lanes: usize, work: W) -> W::Out {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::is_x86_feature_detected as has;
-        if has!("avx512f") && has!("avx512vl") && has!("avx512dq") && has!("avx512bw") {
+        if lanes >= 16
+            && has!("avx512f")
+            && has!("avx512vl")
+            && has!("avx512dq")
+            && has!("avx512bw")
+        {
             // SAFETY: the processor has every feature that the function is compiled for.
             return unsafe { avx512(work) };
         }
-        if has!("avx2") {
+        if lanes >= 8 && has!("avx2") && has!("fma") {
             // SAFETY: as above.
             return unsafe { avx2(work) };
         }
@@ -29,14 +40,29 @@ pub fn widest<W: Vectorised>(work: W) -> W::Out {
     work.run::<4>()
 }
 
+/// Asks for the cache line `ahead` bytes after `from`. Only a hint, so it may lie anywhere.
+#[inline(always)]
+pub fn prefetch<T>(from: &T, ahead: usize) {
+    #[cfg(target_arch = "x86_64")]
+    {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        // SAFETY: every x86-64 processor has the instruction; it never faults and changes no value.
+        unsafe {
+            _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(from).wrapping_byte_add(ahead).cast());
+        }
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = (from, ahead);
+}
+
 #[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx512f,avx512vl,avx512dq,avx512bw,avx2")]
+#[target_feature(enable = "avx512f,avx512vl,avx512dq,avx512bw,avx2,fma")]
 fn avx512<W: Vectorised>(work: W) -> W::Out {
     work.run::<16>()
 }
 
 #[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2")]
+#[target_feature(enable = "avx2,fma")]
 fn avx2<W: Vectorised>(work: W) -> W::Out {
     work.run::<8>()
 }

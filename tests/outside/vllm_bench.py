@@ -8,56 +8,22 @@ vLLM's own varies by far more. Without VLLM only that is measured.
 import json
 import os
 import random
-import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-import urllib.request
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from statistics import median
 
+from servers import ask, free_port, running
+
 NODE, VLLM = sys.argv[1], sys.argv[2:]
 PREFIX, SUFFIX, ROUNDS = 1500, 20, 3
 MODEL = subprocess.check_output([NODE, "pull", "HuggingFaceTB/SmolLM2-135M-Instruct"], text=True).strip()
-HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
-def ask(port, path, body=None):
-    data = body and json.dumps(body).encode()
-    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data, {"content-type": "application/json"})
-    return json.loads(HTTP.open(request).read() or "null")
-
-
-@contextmanager
-def running(command, log, port, **options):
-    """Yields a function that waits until the process answers."""
-    with log.open("w") as output:
-        process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True, **options)
-
-    def wait():
-        while process.poll() is None:
-            with suppress(OSError):
-                return ask(port, "/health")
-            time.sleep(0.2)
-        sys.exit(log.read_text()[-3000:])
-
-    try:
-        yield wait
-    finally:
-        process.terminate()
-        process.wait()
-        with suppress(OSError):
-            os.killpg(process.pid, signal.SIGKILL)
 
 
 @contextmanager

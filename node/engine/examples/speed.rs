@@ -5,7 +5,7 @@
 
 #![allow(clippy::disallowed_methods)] // measures wall-clock time
 
-use engine::{Embedded, EmbeddedConfig, Engine, Job, storage_namespace};
+use engine::{EmbeddedConfig, Engine, Job, Resident, storage_namespace};
 use protocol::block::{Generation, SlotId, SlotRef};
 use protocol::controls::Controls;
 use protocol::hash::Token;
@@ -13,13 +13,12 @@ use protocol::id::{EngineId, NodeId, RequestId};
 use protocol::op::{Grant, LeaseId};
 use protocol::prompt::{Limits, Sampling, StreamItem};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::mpsc::{Receiver, channel};
 
 const POOL_TOKENS: u32 = 16_384;
 
-fn submit(engine: &Embedded, first_slot: u32, prompt: usize, answer: u32) -> Receiver<StreamItem> {
+fn submit(engine: &Resident, first_slot: u32, prompt: usize, answer: u32) -> Receiver<StreamItem> {
     let (sink, items) = channel(4096);
     let blocks = (prompt as u32 + answer).div_ceil(16);
     let slot = |slot| SlotRef { slot: SlotId(slot), generation: Generation(1) };
@@ -91,7 +90,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let path = args.next().ok_or("usage: speed MODEL [THREADS]")?;
     let threads = args.next().map_or(Ok(1), |text| text.parse())?;
     let begun = Instant::now();
-    let model = Arc::new(model::Model::open(Path::new(&path))?);
+    let model = model::Model::open(Path::new(&path))?;
     println!("model read in {:.2} s", begun.elapsed().as_secs_f64());
     let bytes = storage_namespace(model.config()).block_bytes as usize;
     let dram = kernels::Pool::new(bytes, 1)?;
@@ -99,7 +98,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = EmbeddedConfig::new(EngineId(0), "speed", Instant::now());
     (config.kv_tokens, config.threads) = (POOL_TOKENS, threads);
     let begun = Instant::now();
-    let engine = Embedded::start(model, dram, config, events)?;
+    let engine = Resident::embedded(&model, dram, &config, events)?;
     println!("engine loaded in {:.2} s, {threads} threads", begun.elapsed().as_secs_f64());
     let events = std::thread::spawn(move || while told.blocking_recv().is_some() {});
 

@@ -14,7 +14,7 @@ use crate::math::vector::{Add, GatedSilu, RmsNorm, rotate};
 use crate::pool::{BLOCK, KvPool};
 use protocol::hash::Token;
 
-/// Llama or Qwen3, dense, in f32.
+/// Llama, Qwen2 or Qwen3, dense; it computes in f32.
 pub(crate) struct Decoder {
     heads: usize,
     kv_heads: usize,
@@ -27,8 +27,8 @@ pub(crate) struct Decoder {
     norm: Vec<f32>,
     /// The output layer, and the embedding too when they are tied.
     head: Linear,
-    /// `[vocab, hidden]`, row by row, when not tied.
-    embedding: Option<Vec<f32>>,
+    /// When not tied.
+    embedding: Option<Linear>,
     rope: Rope,
     threads: Threads,
 }
@@ -37,6 +37,8 @@ struct Layer {
     attention_norm: Vec<f32>,
     /// Queries, keys and values, one below the other.
     qkv: Linear,
+    /// Added to them (Qwen2).
+    qkv_bias: Option<Vec<f32>>,
     /// Norms of each head's query and key (Qwen3).
     qk_norms: Option<[Vec<f32>; 2]>,
     output: Linear,
@@ -111,7 +113,11 @@ impl Decoder {
         slices: &[Slice<'_>],
         scratch: &'s mut Scratch,
     ) -> &'s [f32] {
-        let s = scratch;
+        self.threads.enter(|| self.step(pool, slices, scratch));
+        &scratch.logits
+    }
+
+    fn step(&self, pool: &mut KvPool, slices: &[Slice<'_>], s: &mut Scratch) {
         s.x.clear();
         for token in slices.iter().flat_map(|slice| slice.tokens) {
             self.embed(*token, &mut s.x);
@@ -124,20 +130,13 @@ impl Decoder {
             self.mlp(layer, s);
         }
         widest(RmsNorm { rows: &mut s.x, weight: &self.norm, eps: self.eps });
-        self.head.apply(&s.x, &mut s.logits, self.threads);
-        &s.logits
+        self.head.apply(&s.x, &mut s.logits, &self.threads);
     }
 
     fn embed(&self, token: Token, x: &mut Vec<f32>) {
         let from = x.len();
         x.resize(from + self.hidden, 0.0);
-        let into = &mut x[from..];
-        match &self.embedding {
-            Some(rows) => {
-                into.copy_from_slice(&rows[token.0 as usize * self.hidden..][..self.hidden]);
-            }
-            None => self.head.row(token.0 as usize, into),
-        }
+        self.embedding.as_ref().unwrap_or(&self.head).row(token.0 as usize, &mut x[from..]);
     }
 
     /// Queries, keys and values of all rows; keys and values go to the pool, queries to `s.q`.
@@ -151,12 +150,15 @@ impl Decoder {
     ) {
         s.normed.clone_from(&s.x);
         widest(RmsNorm { rows: &mut s.normed, weight: &layer.attention_norm, eps: self.eps });
-        layer.qkv.apply(&s.normed, &mut s.qkv, self.threads);
+        layer.qkv.apply(&s.normed, &mut s.qkv, &self.threads);
         s.q.clear();
         let scale = 1.0 / (self.dim as f32).sqrt();
         let mut rows = s.qkv.chunks_exact_mut(layer.qkv.outputs());
         for slice in slices {
             for ((position, write), row) in slice.positions.iter().zip(slice.write).zip(&mut rows) {
+                if let Some(bias) = &layer.qkv_bias {
+                    widest(Add { x: row, delta: bias });
+                }
                 let (q, rest) = row.split_at_mut(self.heads * self.dim);
                 let (k, v) = rest.split_at_mut(self.kv_heads * self.dim);
                 if let Some([q_norm, k_norm]) = &layer.qk_norms {
@@ -198,19 +200,19 @@ impl Decoder {
         let rows: usize = queries.iter().map(|wanted| wanted.positions.len()).sum();
         s.attended.clear();
         s.attended.resize(rows * width, 0.0);
-        attend(pool, index, self.heads, &asked, &mut s.attended, self.threads);
-        layer.output.apply(&s.attended, &mut s.delta, self.threads);
+        attend(pool, index, self.heads, &asked, &mut s.attended, &self.threads);
+        layer.output.apply(&s.attended, &mut s.delta, &self.threads);
         widest(Add { x: &mut s.x, delta: &s.delta });
     }
 
     fn mlp(&self, layer: &Layer, s: &mut Scratch) {
         s.normed.clone_from(&s.x);
         widest(RmsNorm { rows: &mut s.normed, weight: &layer.mlp_norm, eps: self.eps });
-        layer.gate_up.apply(&s.normed, &mut s.gate_up, self.threads);
+        layer.gate_up.apply(&s.normed, &mut s.gate_up, &self.threads);
         s.gated.clear();
         s.gated.resize(s.gate_up.len() / 2, 0.0);
         widest(GatedSilu { gate_up: &s.gate_up, width: self.intermediate, out: &mut s.gated });
-        layer.down.apply(&s.gated, &mut s.delta, self.threads);
+        layer.down.apply(&s.gated, &mut s.delta, &self.threads);
         widest(Add { x: &mut s.x, delta: &s.delta });
     }
 }

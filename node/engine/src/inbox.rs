@@ -4,16 +4,15 @@
 mod tests;
 
 use crate::api::Job;
-use crate::outlet::Outlet;
 use protocol::op::{EngineOp, Grant};
-use protocol::prompt::{Refusal, StreamItem};
+use protocol::prompt::Refusal;
 use protocol::time::Span;
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Jobs that may wait to be taken or run; beyond it submitters are told to come again.
-pub(crate) const JOBS_MAX: usize = 1024;
+/// Jobs that may wait to be taken; beyond it submitters are told to come again.
+const JOBS_MAX: usize = 1024;
 
 /// What a submitter is told when too many jobs wait.
 const RETRY_AFTER: Span = Span::secs(1);
@@ -22,21 +21,6 @@ const RETRY_AFTER: Span = Span::secs(1);
 pub(crate) enum Command {
     Job(Box<Job<Grant>>),
     Op(EngineOp),
-}
-
-impl Command {
-    /// Answers every job among `commands` with `refusal`; the streams come back to be flushed.
-    pub(crate) fn refuse_all(
-        commands: VecDeque<Self>,
-        refusal: &Refusal,
-    ) -> impl Iterator<Item = Outlet> {
-        commands.into_iter().filter_map(move |command| {
-            let Self::Job(job) = command else { return None };
-            let mut outlet = Outlet::new(job.sink);
-            outlet.send(StreamItem::Failed(refusal.clone()));
-            Some(outlet)
-        })
-    }
 }
 
 /// A queue that never makes its writers wait. Jobs are bounded by [`JOBS_MAX`]; operations by the
@@ -50,7 +34,7 @@ pub(crate) struct Inbox {
 #[derive(Default)]
 struct State {
     commands: VecDeque<Command>,
-    /// Jobs here or waiting in the engine.
+    /// Jobs among them.
     jobs: usize,
     /// Something happened beside the engine's thread.
     roused: bool,
@@ -64,31 +48,23 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a job; `Err` gives it back when too many wait (`true`) or nobody listens (`false`).
-    pub(crate) fn submit(&self, job: Box<Job<Grant>>) -> Result<(), (Box<Job<Grant>>, bool)> {
+    /// Adds a job, or says why not: too many wait, or the engine has gone.
+    pub(crate) fn offer(&self, job: Box<Job<Grant>>) -> Result<(), Refusal> {
+        if let Some(lora) = &job.controls.lora {
+            return Err(Refusal::Failed(format!("it has no LoRA adapter {lora:?}")));
+        }
         let mut state = self.lock();
         if state.closed {
-            return Err((job, false));
+            return Err(Refusal::Gone);
         }
         if state.jobs >= JOBS_MAX {
-            return Err((job, true));
+            return Err(Refusal::Busy { retry_after: RETRY_AFTER });
         }
         state.jobs += 1;
         state.commands.push_back(Command::Job(job));
         drop(state);
         self.filled.notify_one();
         Ok(())
-    }
-
-    /// Adds a job, or says why not: too many wait, or the engine has gone.
-    pub(crate) fn offer(&self, job: Box<Job<Grant>>) -> Result<(), Refusal> {
-        if let Some(lora) = &job.controls.lora {
-            return Err(Refusal::Failed(format!("it has no LoRA adapter {lora:?}")));
-        }
-        self.submit(job).map_err(|(_job, full)| match full {
-            true => Refusal::Busy { retry_after: RETRY_AFTER },
-            false => Refusal::Gone,
-        })
     }
 
     /// Adds an operation; dropped when nobody listens.
@@ -107,24 +83,27 @@ impl Inbox {
         self.filled.notify_one();
     }
 
-    /// Tells that a job left the engine's waiting room.
-    pub(crate) fn job_left(&self) {
-        let mut state = self.lock();
-        state.jobs = state.jobs.saturating_sub(1);
-    }
-
     /// No more is taken; what lies here stays for [`Self::take`].
     pub(crate) fn close(&self) {
         self.lock().closed = true;
         self.filled.notify_one();
     }
 
-    /// Moves all commands to `into`; `false` when closed.
-    pub(crate) fn take(&self, into: &mut VecDeque<Command>) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
+        !self.lock().closed
+    }
+
+    /// How many commands lie here.
+    pub(crate) fn count(&self) -> usize {
+        self.lock().commands.len()
+    }
+
+    /// The oldest command.
+    pub(crate) fn take(&self) -> Option<Command> {
         let mut state = self.lock();
-        into.append(&mut state.commands);
-        state.roused = false;
-        !state.closed
+        let command = state.commands.pop_front()?;
+        state.jobs -= usize::from(matches!(command, Command::Job(_)));
+        Some(command)
     }
 
     /// Waits until something is here or happened, or `until`.
@@ -142,5 +121,6 @@ impl Inbox {
             let waited = self.filled.wait_timeout(state, left);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
+        state.roused = false;
     }
 }

@@ -2,10 +2,9 @@
 //!
 //! An engine takes [`Job`]s (token ids in, a lease on slots, a channel out), runs them together and
 //! tells the block manager which blocks it sealed. It never sees peers or the index, never
-//! frees a slot, and never blocks a caller. [`Embedded`] is a decoder of its own for Llama and
-//! Qwen3 on the CPU, on one OS thread; [`MockEngine`] is the pure machine of `mock` on one, which
-//! computes nothing but takes as long. A [`Guest`] is vLLM, SGLang or another server, which owns its
-//! KV cache.
+//! frees a slot, and never blocks a caller. A [`Resident`] is the scheduler of `batch` on one OS
+//! thread, above our own decoder on the CPU or above the mock's timing model. A [`Guest`] is vLLM,
+//! SGLang or another server, which owns its KV cache.
 //!
 //! Invariants, the first two of resident engines only: a sequence's logits have equal bits however its prompt is cut into chunks, whatever
 //! runs beside it, and whether its blocks were computed, reused or imported; a shared slot is never
@@ -20,7 +19,6 @@
 mod api;
 mod controls;
 mod decoder;
-mod early;
 mod embedded;
 mod guest;
 mod guided;
@@ -30,16 +28,16 @@ mod meter;
 mod mock_engine;
 mod outlet;
 mod pool;
+mod resident;
 mod sampler;
-mod schedule;
-mod sequence;
 mod worker;
 
 pub use api::{Engine, EngineError, Health, Job};
-pub use embedded::{Embedded, EmbeddedConfig};
+pub use embedded::EmbeddedConfig;
 pub use guest::{
     Endpoint, Guest, GuestConfig, GuestKind, Launch, Launcher, Opened, Place, Server, ServerError,
     Settings,
 };
-pub use mock_engine::{MockConfig, MockEngine, ScriptError, Scripts, Timing};
+pub use mock_engine::{MockConfig, ScriptError, Scripts, Timing};
 pub use pool::storage_namespace;
+pub use resident::Resident;

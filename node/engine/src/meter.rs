@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use batch::Costs;
 use std::time::Duration;
 
 /// Weight of a new sample in the smoothed figures.
@@ -16,6 +17,8 @@ const OUTLIER: f64 = 4.0;
 const BOUND_MIN: f64 = 1e-10;
 /// Steps with fewer prompt tokens say little about the prefill rate.
 const ROWS_MIN: usize = 16;
+/// The same far into a prompt, where chunks are small.
+const ROWS_MIN_LONG: usize = 4;
 /// Up to so much context per row on average, attention is a small part of a step.
 const SHORT: u64 = 256;
 
@@ -59,11 +62,12 @@ impl Meter {
         if step.prefill == 0 && step.decode > 0 {
             smooth(&mut self.decode_s, elapsed);
         }
-        if step.prefill < ROWS_MIN {
+        let attention = self.key_s.unwrap_or(0.0) * step.context as f64;
+        let short = step.context <= SHORT * rows as u64;
+        if step.prefill < if short { ROWS_MIN } else { ROWS_MIN_LONG } {
             return;
         }
-        let attention = self.key_s.unwrap_or(0.0) * step.context as f64;
-        if step.context <= SHORT * rows as u64 {
+        if short {
             smooth(&mut self.token_s, (elapsed - attention).max(elapsed * 0.1) / rows as f64);
         } else if let Some(token_s) = self.token_s {
             let rest = (elapsed - token_s * rows as f64).max(0.0);
@@ -76,9 +80,15 @@ impl Meter {
         self.token_s.filter(|s| *s > 0.0).map_or(0.0, |s| (1.0 / s) as f32)
     }
 
-    /// Extra nanoseconds per new token and context token.
-    pub(crate) fn attention_ns(&self) -> f32 {
-        (self.key_s.unwrap_or(0.0) * 1e9) as f32
+    /// What is not measured yet costs nothing.
+    pub(crate) fn costs(&self) -> Costs {
+        let ms = |seconds: Option<f64>| seconds.unwrap_or(0.0) * 1e3;
+        Costs {
+            step: 0.0,
+            token: ms(self.token_s),
+            pair: ms(self.key_s),
+            decode: ms(self.decode_s),
+        }
     }
 
     /// Milliseconds per decode step; 0 until measured.

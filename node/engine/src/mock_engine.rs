@@ -1,28 +1,25 @@
-//! The mock engine, live: the pure machine on its own OS thread, with the real clock.
+//! The mock engine, live: the timing model with the real clock.
 
-mod bytes;
 mod script;
 #[cfg(test)]
 mod tests;
-mod worker;
 
-pub use mock::Timing;
+pub use batch::mock::Timing;
 pub use script::{ScriptError, Scripts};
 
-use crate::api::{Engine, EngineError, Health, Job};
-use crate::inbox::Inbox;
-use crate::worker::Pulse;
+use crate::api::{EngineError, Job};
+use crate::resident::Resident;
+use crate::worker::Backend;
+use batch::mock::{self, Answer, Mock};
 use kernels::Pool;
 use model::{Model, Tokenizer};
 use protocol::hash::Token;
 use protocol::id::EngineId;
-use protocol::op::{EngineEvent, EngineOp, EngineSpec};
-use protocol::prompt::Refusal;
-use std::fmt;
+use protocol::op::{EngineEvent, EngineSpec, Grant};
+use script::Fault;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::mpsc::Sender;
-use worker::Worker;
 
 /// Settings of a mock engine.
 #[derive(Clone, Debug)]
@@ -125,78 +122,38 @@ fn words(tokenizer: &Tokenizer) -> Arc<[Token]> {
     letters.chain(std::iter::repeat_n(space, 5).flatten()).collect()
 }
 
-/// An engine without a model's arithmetic: it takes as long as one, tells the same events and moves
-/// real bytes. Dropping it stops it: what still runs fails with [`Refusal::Gone`].
-pub struct MockEngine {
-    spec: EngineSpec,
-    vocabulary: u32,
-    inbox: Arc<Inbox>,
-    pulse: Arc<Pulse>,
-}
-
-impl MockEngine {
-    /// Starts the engine's thread. `dram` holds the node's DRAM slots, from which blocks are
-    /// imported and to which they are exported; `events` goes to the block manager, who must keep
-    /// reading.
-    pub fn start(
+impl Resident {
+    /// An engine without a model's arithmetic: it takes as long as one, tells the same events and
+    /// moves real bytes. `dram` and `events` are as for [`Resident::embedded`].
+    pub fn mock(
         model: &Arc<Model>,
         dram: Arc<Pool>,
         config: &MockConfig,
         events: Sender<EngineEvent>,
     ) -> Result<Arc<Self>, EngineError> {
-        if (dram.slot_bytes() as u64) < config.block_bytes {
-            let (slot, block) = (dram.slot_bytes(), config.block_bytes);
-            let problem = format!("hold {slot} bytes, a mock block has {block}");
-            return Err(EngineError::Setting { setting: "dram slots", problem });
-        }
-        let machine = config.machine(model);
-        let (spec, vocabulary) = (machine.spec.clone(), machine.vocabulary);
-        let machine = mock::Engine::new(machine).map_err(|error| EngineError::Setting {
+        let scheduler = config.machine(model).engine().map_err(|error| EngineError::Setting {
             setting: "engine.mock",
             problem: error.to_string(),
         })?;
-        let engine = Arc::new(Self {
-            spec,
-            vocabulary,
-            inbox: Arc::default(),
-            pulse: Arc::new(Pulse::new(Instant::now())),
-        });
-        let (inbox, pulse) = (Arc::clone(&engine.inbox), Arc::clone(&engine.pulse));
-        let scripts = config.scripts.clone();
-        let mut worker = Worker::new(machine, dram, inbox, pulse, events, scripts, config.epoch);
-        std::thread::Builder::new()
-            .name(format!("mock-{}", config.engine.0))
-            .spawn(move || worker.run_to_end())?;
-        Ok(engine)
+        let backend = Scripted(config.scripts.clone());
+        Self::start((scheduler, backend), Arc::default(), dram, events, config.epoch)
     }
 }
 
-impl Engine for MockEngine {
-    fn spec(&self) -> &EngineSpec {
-        &self.spec
-    }
+struct Scripted(Option<Arc<Scripts>>);
 
-    fn submit(&self, job: Job) -> Result<(), Refusal> {
-        self.inbox.offer(Box::new(job.resident(&self.spec, self.vocabulary)?))
-    }
+impl Backend for Scripted {
+    type Compute = Mock;
 
-    fn perform(&self, op: EngineOp) {
-        self.inbox.perform(op);
-    }
-
-    fn health(&self) -> Health {
-        self.pulse.health(Instant::now())
-    }
-}
-
-impl fmt::Debug for MockEngine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MockEngine").field("spec", &self.spec).finish_non_exhaustive()
-    }
-}
-
-impl Drop for MockEngine {
-    fn drop(&mut self) {
-        self.inbox.close();
+    fn state(&self, job: &mut Job<Grant>) -> Answer {
+        let chosen = self.0.as_ref().and_then(|s| s.choose(&job.prompt, job.resumed as usize));
+        let (script, fault) = chosen.unzip();
+        match fault.flatten() {
+            None => Answer::new(script, job.controls.logprobs),
+            Some(Fault::Crash) => std::panic::resume_unwind(Box::new("its script says so")),
+            Some(Fault::Hang) => loop {
+                std::thread::park();
+            },
+        }
     }
 }

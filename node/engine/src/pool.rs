@@ -84,15 +84,6 @@ impl KvPool {
         self.shape
     }
 
-    pub(crate) fn slots(&self) -> usize {
-        self.data.len() / self.shape.floats()
-    }
-
-    /// Bytes of one block.
-    pub(crate) fn block_bytes(&self) -> usize {
-        self.shape.floats() * size_of::<f32>()
-    }
-
     fn layer(&self, slot: usize, layer: usize) -> usize {
         slot * self.shape.floats() + layer * 2 * self.shape.half_layer()
     }
@@ -129,27 +120,19 @@ impl KvPool {
         }
     }
 
-    /// Copies a slot out as little-endian bytes; `false` when `into` is too short.
-    pub(crate) fn export(&self, slot: usize, into: &mut [u8]) -> bool {
-        let floats = self.shape.floats();
-        let from = self.data.get(slot * floats..(slot + 1) * floats);
-        let into = into.get_mut(..floats * size_of::<f32>());
-        let (Some(from), Some(into)) = (from, into) else { return false };
+    /// Copies a slot out as little-endian bytes.
+    pub(crate) fn export(&self, slot: usize, into: &mut [u8]) {
+        let from = &self.data[slot * self.shape.floats()..][..self.shape.floats()];
         for (bytes, value) in into.as_chunks_mut::<4>().0.iter_mut().zip(from) {
             *bytes = value.to_le_bytes();
         }
-        true
     }
 
-    /// Copies a slot in; `false`, and nothing written, when `from` is too short.
-    pub(crate) fn import(&mut self, slot: usize, from: &[u8]) -> bool {
-        let floats = self.shape.floats();
-        let into = self.data.get_mut(slot * floats..(slot + 1) * floats);
-        let from = from.get(..floats * size_of::<f32>());
-        let (Some(into), Some(from)) = (into, from) else { return false };
+    /// Copies a slot in.
+    pub(crate) fn import(&mut self, slot: usize, from: &[u8]) {
+        let into = &mut self.data[slot * self.shape.floats()..][..self.shape.floats()];
         for (value, bytes) in into.iter_mut().zip(from.as_chunks::<4>().0) {
             *value = f32::from_le_bytes(*bytes);
         }
-        true
     }
 }

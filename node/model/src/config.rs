@@ -14,8 +14,10 @@ use std::path::Path;
 /// The decoder families that can be run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Arch {
-    /// Llama 2 and 3 and their kin (SmolLM2): no biases, no norms on queries and keys.
+    /// Llama 2 and 3 and their kin (SmolLM2, Mistral): no biases, no norms on queries and keys.
     Llama,
+    /// Qwen2 and Qwen2.5, dense: as Llama, with biases on queries, keys and values.
+    Qwen2,
     /// Qwen3, dense: as Llama, with an RMS norm on each head's query and key.
     Qwen3,
 }
@@ -25,6 +27,7 @@ impl Arch {
     pub fn name(self) -> &'static str {
         match self {
             Self::Llama => "llama",
+            Self::Qwen2 => "qwen2",
             Self::Qwen3 => "qwen3",
         }
     }

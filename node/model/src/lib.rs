@@ -24,6 +24,7 @@ mod tokenizer;
 mod weights;
 
 pub use config::{Arch, ModelConfig, RopeScaling};
+pub use dtype::{Group, Values};
 pub use error::ModelError;
 pub use folder::without_bom;
 pub use gguf::split::SplitName;

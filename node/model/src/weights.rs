@@ -12,7 +12,7 @@ mod tests;
 pub(crate) use open::{Opened, gguf_error, map};
 
 use crate::ModelConfig;
-use crate::dtype::Dtype;
+use crate::dtype::{Dtype, Values};
 use kernels::MappedFile;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -66,6 +66,17 @@ impl Weights {
     pub fn tensor(&self, name: &str) -> Option<Vec<f32>> {
         let entry = self.entry(name)?;
         Some(entry.dtype.to_f32(&self.bytes(entry)))
+    }
+
+    /// The same values in the form nearest to the file's.
+    pub fn values(&self, name: &str) -> Option<Values> {
+        let entry = self.entry(name)?;
+        Some(entry.dtype.values(&self.bytes(entry)))
+    }
+
+    /// Bytes that all tensors take in their files.
+    pub fn file_bytes(&self) -> u64 {
+        self.entries.values().map(|entry| entry.len as u64).sum()
     }
 
     fn entry(&self, name: &str) -> Option<&Entry> {

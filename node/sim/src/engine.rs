@@ -2,7 +2,8 @@
 
 use crate::mail::{Mail, Timer};
 use crate::world::World;
-use mock::{In, Out, Pattern};
+use batch::Out;
+use batch::mock::In;
 use protocol::block::ContentDigest;
 use protocol::card::BlobDigest;
 use protocol::event::EngineReport;
@@ -37,17 +38,17 @@ impl World {
     }
 
     pub(crate) fn engine_tick(&mut self, h: usize, engine: EngineId) {
+        self.engine_out(h, engine, Vec::new());
+    }
+
+    /// Does what the engine wants, and what is due now.
+    fn engine_out(&mut self, h: usize, engine: EngineId, mut out: Vec<Out>) {
         let now = self.now;
         let Some(live) = self.live(h) else { return };
         let Some(found) = live.engines.get_mut(&engine) else { return };
-        let mut out = Vec::new();
-        if found.machine.deadline().is_some_and(|at| at <= now) {
+        while found.machine.deadline().is_some_and(|at| at <= now) {
             found.machine.tick(now, &mut out);
         }
-        self.engine_out(h, engine, out);
-    }
-
-    fn engine_out(&mut self, h: usize, engine: EngineId, out: Vec<Out>) {
         for effect in out {
             match effect {
                 Out::Item(lease, item) => self.lease_in(h, lease, run::In::Item(item)),
@@ -121,30 +122,29 @@ impl World {
 
     /// Copies bytes between an engine and DRAM.
     pub(crate) fn copy(&mut self, h: usize, engine: EngineId, life: u32, copy: Out) {
-        let trusting = self.plant_trusts_dram();
+        let (now, trusting) = (self.now, self.plant_trusts_dram());
         let Some(live) = self.live(h) else { return };
-        if live.engines.get(&engine).is_none_or(|found| found.life != life) {
+        let Some(found) = live.engines.get_mut(&engine).filter(|found| found.life == life) else {
             return; // it died with the process
-        }
-        let answer = match copy {
-            Out::Write { op, pattern, to } => {
-                let digest = live.dram.writer(to).ok().map(|bytes| {
-                    pattern.fill(bytes);
-                    ContentDigest::of(bytes)
-                });
-                if digest.is_some() {
+        };
+        let mut out = Vec::new();
+        match copy {
+            Out::Write { op, from, to } => {
+                let bytes = live.dram.writer(to).ok();
+                let written = bytes.is_some();
+                found.machine.copy_out(op, from, bytes, &mut out);
+                if written {
                     self.watch_write(h, to);
                 }
-                In::Written { op, digest }
             }
-            Out::Read { op, from, digest } => match live.dram.reader(from) {
-                Ok(bytes) if !trusting && ContentDigest::of(bytes) != digest => In::Corrupt(op),
-                Ok(bytes) => In::Read { op, pattern: Pattern::recognise(bytes) },
-                Err(_) => In::Unreadable(op),
-            },
-            _ => return,
-        };
-        self.engine_in(h, engine, life, answer);
+            Out::Read { op, from, digest } => {
+                let bytes = live.dram.reader(from).ok();
+                let digest = bytes.filter(|_| trusting).map_or(digest, ContentDigest::of);
+                found.machine.copy_in(now, op, bytes, digest, &mut out);
+            }
+            _ => {}
+        }
+        self.engine_out(h, engine, out);
     }
 
     /// What the heartbeat says of the engines: their own load, and what waits for them here.
@@ -152,7 +152,7 @@ impl World {
         let Some(live) = self.live(h) else { return Vec::new() };
         let report = |engine: &crate::host::EngineBox| {
             let load = live.admission.stats().add_to(engine.load);
-            engine.machine.spec().report(BlobDigest([0; 32]), load)
+            engine.machine.config().spec.report(BlobDigest([0; 32]), load)
         };
         live.engines.values().filter(|engine| engine.alive).map(report).collect()
     }

@@ -9,6 +9,7 @@ use crate::net::StreamId;
 use crate::run::{Running, Ticket};
 use crate::scenario::{Scenario, ScenarioError};
 use crate::topic::Seen;
+use batch::mock;
 use protocol::event::{Contact, EngineLoad};
 use protocol::hash::{HASH_VERSION, RoutingNamespace, Token};
 use protocol::id::{EngineId, Incarnation, NodeId};
@@ -251,7 +252,7 @@ pub(crate) fn boot(
     let mut engines = BTreeMap::new();
     for engine in &ids {
         let config = mock::Config { seed, ..engine_config(scenario, *engine) };
-        let machine = mock::Engine::new(config).map_err(|error| wrong(&error))?;
+        let machine = config.engine().map_err(|error| wrong(&error))?;
         let load = machine.load();
         let (up_since, backoff) = (now, Backoff::default());
         engines

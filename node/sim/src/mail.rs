@@ -2,6 +2,7 @@
 
 use crate::net::{Side, StreamId};
 use crate::run::Ticket;
+use batch::mock;
 use protocol::block::SlotRef;
 use protocol::disk::{DiskEvent, DiskOp};
 use protocol::id::{EngineId, RequestId};
@@ -55,7 +56,7 @@ pub(crate) enum Mail {
     /// With the life of the engine that the sender believes in.
     Engine(EngineId, u32, Box<mock::In>),
     /// The engine's bytes are copied now.
-    Copy(EngineId, u32, Box<mock::Out>),
+    Copy(EngineId, u32, Box<batch::Out>),
     Fetch(Box<FetchOp>),
     CancelFetch(OpId),
     Disk(Box<DiskOp>),

@@ -349,9 +349,10 @@ impl World {
         h: usize,
         engine: EngineId,
         life: u32,
-        copy: &mock::Out,
+        copy: &batch::Out,
     ) {
-        if matches!(copy, mock::Out::Write { .. }) && self.planted.strikes(Plant::StaleWrite, 5, 20)
+        if matches!(copy, batch::Out::Write { .. })
+            && self.planted.strikes(Plant::StaleWrite, 5, 20)
         {
             let after = self.planted.dice.span(Span::millis(50), Span::secs(2));
             let again = Mail::Copy(engine, life, Box::new(copy.clone()));

@@ -4,6 +4,7 @@ use crate::host::Role;
 use crate::mail::{Event, Mail, Timer};
 use crate::net::{Frame, Kind, Side, StreamId};
 use crate::world::World;
+use batch::mock;
 use protocol::id::{EngineId, RequestId};
 use protocol::machine::Machine;
 use protocol::op::{Grant, Kv, LeaseId};
@@ -191,7 +192,6 @@ impl World {
         let (engine, blocked, lease) = (running.run.engine(), running.blocked, grant.lease);
         let ServeRequest { prompt, placed, resumed, .. } = running.run.request();
         let job = mock::Job {
-            request: prompt.id,
             grant,
             prompt: prompt.tokens.clone(),
             sampling: prompt.sampling,
@@ -199,7 +199,7 @@ impl World {
             priority: prompt.hints.priority,
             arrived: running.arrived,
             serving_node: placed.plan.prefill.node,
-            script: None,
+            state: mock::Answer::default(),
             resumed: *resumed,
         };
         self.tell_engine(h, engine, mock::In::Submit(Box::new(job)));

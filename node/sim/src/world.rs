@@ -16,6 +16,7 @@ use crate::net::Net;
 use crate::plant::Planted;
 use crate::queue::Queue;
 use crate::scenario::Scenario;
+use batch::mock;
 use protocol::event::{BlockEvent, Heartbeat};
 use protocol::hash::{RoutingKey, tenant_salt};
 use protocol::machine::Machine;

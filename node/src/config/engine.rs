@@ -83,7 +83,7 @@ impl Default for EngineConfig {
             threads: 1,
             kv_tokens: 6144,
             max_batch: 8,
-            prefill_chunk: 64,
+            prefill_chunk: 32,
             mock: MockSettings::default(),
             server: ServerSettings::default(),
         }

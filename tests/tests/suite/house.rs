@@ -13,7 +13,7 @@ fn root() -> PathBuf {
 fn table() -> BTreeMap<&'static str, Vec<&'static str>> {
     let all = vec![
         "protocol", "kernels", "model", "kvstore", "gossip", "router", "state", "wiring", "tiers",
-        "transfer", "engine", "frontend", "load", "mock", "sim",
+        "transfer", "engine", "frontend", "load", "batch", "sim",
     ];
     BTreeMap::from([
         ("protocol", vec![]),
@@ -23,15 +23,15 @@ fn table() -> BTreeMap<&'static str, Vec<&'static str>> {
         ("gossip", vec!["protocol"]),
         ("router", vec!["protocol"]),
         ("state", vec!["protocol"]),
-        ("mock", vec!["protocol"]),
-        ("wiring", vec!["protocol", "kvstore", "gossip", "router", "state", "mock"]),
+        ("batch", vec!["protocol"]),
+        ("wiring", vec!["protocol", "kvstore", "gossip", "router", "state", "batch"]),
         (
             "sim",
-            vec!["protocol", "kvstore", "gossip", "router", "state", "wiring", "mock", "tiers"],
+            vec!["protocol", "kvstore", "gossip", "router", "state", "wiring", "batch", "tiers"],
         ),
         ("tiers", vec!["protocol", "kernels"]),
         ("transfer", vec!["protocol", "kernels"]),
-        ("engine", vec!["protocol", "kernels", "model", "mock"]),
+        ("engine", vec!["protocol", "kernels", "model", "batch"]),
         ("frontend", vec!["protocol", "model"]),
         ("load", vec!["protocol"]),
         ("dynamo-node", all.clone()),
@@ -54,7 +54,7 @@ const IMPURE: [&str; 11] = [
     "rustix",
 ];
 const PURE: [&str; 8] =
-    ["protocol", "kvstore", "gossip", "router", "state", "wiring", "mock", "sim"];
+    ["protocol", "kvstore", "gossip", "router", "state", "wiring", "batch", "sim"];
 
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))

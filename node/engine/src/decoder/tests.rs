@@ -109,10 +109,10 @@ proptest! {
         let blocks = cached.index((tokens.len() - 1) / BLOCK + 1);
         let elsewhere = Run::new(tokens.clone(), 50);
         let mut target = pool();
-        let mut bytes = vec![0; target.block_bytes()];
+        let mut bytes = vec![0; target.shape().floats() * 4];
         for block in 0..blocks {
-            prop_assert!(source.export(run.slots[block], &mut bytes));
-            prop_assert!(target.import(elsewhere.slots[block], &bytes));
+            source.export(run.slots[block], &mut bytes);
+            target.import(elsewhere.slots[block], &bytes);
         }
         let rest = chunk(&TINY, &mut target, &elsewhere, blocks * BLOCK, tokens.len(), others);
         prop_assert!(rest == expected, "{blocks} blocks imported");
@@ -124,12 +124,12 @@ fn a_row_that_is_not_written_leaves_the_pool_alone() {
     let run = Run::new((0..32).map(Token).collect(), 0);
     let mut pool = pool();
     let expected = chunk(&TINY, &mut pool, &run, 0, 32, 0);
-    let mut before = vec![0; pool.block_bytes()];
+    let mut before = vec![0; pool.shape().floats() * 4];
     pool.export(run.slots[1], &mut before);
     let changed = Run { tokens: (100..132).map(Token).collect(), slots: run.slots.clone() };
     let mut scratch = Scratch::default();
     TINY.forward(&mut pool, &[changed.slice(&[31], &[false])], &mut scratch);
-    let mut after = vec![0; pool.block_bytes()];
+    let mut after = vec![0; pool.shape().floats() * 4];
     pool.export(run.slots[1], &mut after);
     assert!(before == after);
     let again = TINY.forward(&mut pool, &[run.slice(&[31], &[false])], &mut scratch);

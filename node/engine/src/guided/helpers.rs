@@ -54,6 +54,7 @@ impl Helpers {
     }
 
     /// The engine's way in.
+    #[cfg(test)]
     pub(crate) fn inbox(&self) -> &Arc<Inbox> {
         &self.inbox
     }

@@ -2,7 +2,6 @@ use super::*;
 use crate::inbox::Inbox;
 use model::Model;
 use protocol::constraint::{Form, Lead, Schema, TextForm};
-use std::collections::VecDeque;
 use std::path::Path;
 
 fn helpers() -> (Model, Arc<Helpers>) {
@@ -21,10 +20,7 @@ fn constraint(schema: &str) -> Constraint {
 fn settled(guided: &Guided, helpers: &Helpers) -> Next {
     loop {
         match guided.next() {
-            Next::Later => {
-                helpers.inbox().wait(None);
-                helpers.inbox().take(&mut VecDeque::new());
-            }
+            Next::Later => helpers.inbox().wait(None),
             next => return next,
         }
     }

@@ -27,31 +27,22 @@ fn job() -> Box<Job<Grant>> {
 #[test]
 fn jobs_are_bounded_and_operations_are_not() {
     let inbox = Inbox::default();
-    for _ in 0..JOBS_MAX {
-        assert!(inbox.submit(job()).is_ok());
-    }
-    let full = |inbox: &Inbox| inbox.submit(job()).map_err(|(_, full)| full);
-    assert_eq!(full(&inbox), Err(true));
+    (0..JOBS_MAX).for_each(|_| inbox.offer(job()).unwrap());
+    assert!(matches!(inbox.offer(job()), Err(Refusal::Busy { .. })));
     inbox.perform(EngineOp::Missed { lease: LeaseId(1), index: 0 });
-    let mut commands = VecDeque::new();
-    assert!(inbox.take(&mut commands));
-    assert_eq!(commands.len(), JOBS_MAX + 1);
-    // Taken jobs still count until they run.
-    assert_eq!(full(&inbox), Err(true));
-    inbox.job_left();
-    assert_eq!(full(&inbox), Ok(()));
+    assert_eq!(inbox.count(), JOBS_MAX + 1);
+    assert!(inbox.take().is_some());
+    assert_eq!(inbox.offer(job()), Ok(()));
 }
 
 #[test]
 fn a_closed_inbox_keeps_what_it_has_and_takes_no_more() {
     let inbox = Inbox::default();
-    assert!(inbox.submit(job()).is_ok());
+    inbox.offer(job()).unwrap();
     inbox.close();
-    assert_eq!(inbox.submit(job()).map_err(|(_, full)| full), Err(false));
+    assert_eq!(inbox.offer(job()), Err(Refusal::Gone));
     inbox.perform(EngineOp::Missed { lease: LeaseId(1), index: 0 });
-    let mut commands = VecDeque::new();
-    assert!(!inbox.take(&mut commands));
-    assert_eq!(commands.len(), 1);
+    assert!(!inbox.is_open() && inbox.take().is_some() && inbox.take().is_none());
     // Closed is reason enough to wake.
     inbox.wait(None);
 }
@@ -61,14 +52,11 @@ fn waiting_ends_with_a_command_from_another_thread() {
     let inbox = Arc::new(Inbox::default());
     let other = Arc::clone(&inbox);
     let waiter = std::thread::spawn(move || {
-        let mut commands = VecDeque::new();
-        while commands.is_empty() {
-            other.wait(None);
-            other.take(&mut commands);
-        }
+        other.wait(None);
+        other.take().is_some()
     });
     inbox.perform(EngineOp::Missed { lease: LeaseId(1), index: 0 });
-    assert!(waiter.join().is_ok());
+    assert!(waiter.join().unwrap());
     // Nothing is here: the time is what ends the wait.
     inbox.wait(Some(Instant::now()));
 }

@@ -3,13 +3,13 @@
 #[cfg(test)]
 mod tests;
 
-use super::dots::dots;
+use super::dots::{dots, dots_and};
 use super::parallel::Threads;
-use super::simd::{Vectorised, widest};
+use super::simd::{Vectorised, prefetch, widest};
 use super::vector::{exp, max, sum};
 use crate::pool::{BLOCK, KvPool, VALUES};
 
-/// Positions of one sequence that one task takes.
+/// Most positions of one sequence that one task takes.
 const TASK_POSITIONS: usize = 32;
 
 /// Consecutive rows of one sequence: what each asks, and where its context lies.
@@ -30,11 +30,11 @@ pub(crate) fn attend(
     heads: usize,
     queries: &[Query<'_>],
     out: &mut [f32],
-    threads: Threads,
+    threads: &Threads,
 ) {
     let shape = pool.shape();
     let width = heads * shape.dim;
-    let (tasks, work) = plan(pool, layer, heads, queries);
+    let (tasks, work) = plan(pool, layer, heads, queries, threads.count(usize::MAX, usize::MAX));
     let parts = threads.split(tasks.len(), work, |range| {
         let mut scores = Vec::new();
         let run = |(place, task): &(usize, Task<'_>)| {
@@ -60,14 +60,15 @@ fn plan<'a>(
     layer: usize,
     heads: usize,
     queries: &'a [Query<'a>],
+    threads: usize,
 ) -> (Vec<(usize, Task<'a>)>, usize) {
     let shape = pool.shape();
     let width = heads * shape.dim;
     let group = heads / shape.kv_heads;
     let (mut tasks, mut first_row, mut work) = (Vec::new(), 0, 0);
     for query in queries {
-        let chunks = query.positions.chunks(TASK_POSITIONS);
-        for (positions, q) in chunks.zip(query.q.chunks(TASK_POSITIONS * width)) {
+        let each = query.positions.len().div_ceil(threads).clamp(1, TASK_POSITIONS);
+        for (positions, q) in query.positions.chunks(each).zip(query.q.chunks(each * width)) {
             for kv_head in 0..shape.kv_heads {
                 let head = kv_head * group;
                 let task = Task { pool, layer, kv_head, heads, q, positions, slots: query.slots };
@@ -94,24 +95,54 @@ struct Task<'a> {
 
 struct Run<'a> {
     task: &'a Task<'a>,
-    /// Scratch memory: a tile's scores, row by row.
+    /// Scratch memory: the scores, row by row.
     scores: &'a mut Vec<f32>,
+    /// Zeros at first.
     out: &'a mut [f32],
 }
 
 impl Vectorised for Run<'_> {
     type Out = ();
 
-    /// Rows are taken in tiles whose sums fit into the vector registers.
+    /// All scores first, then softmax, then the weighted values, so that each block is read once.
+    /// Each sum runs over its terms in order, and keys that a row must not see add exactly nothing.
     #[inline(always)]
     fn run<const LANES: usize>(self) {
-        let mut row = 0;
-        if LANES >= 8 {
-            row = self.task.tiles::<4>(row, self.scores, self.out);
-            row = self.task.tiles::<3>(row, self.scores, self.out);
+        let Self { task, scores, out } = self;
+        let Task { pool, layer, kv_head, heads, positions, .. } = *task;
+        let (dim, group, rows) = (pool.shape().dim, task.group(), task.rows());
+        let keys = positions.last().map_or(0, |last| *last as usize + 1);
+        let stride = keys.next_multiple_of(BLOCK);
+        let slots = &task.slots[..stride / BLOCK];
+        let blocks = || slots.iter().zip(slots.iter().skip(1).chain(slots.last())).enumerate();
+
+        let own = |q: &'_ [f32]| q[kv_head * group * dim..][..group * dim].to_vec();
+        let q: Vec<f32> = task.q.chunks_exact(heads * dim).flat_map(own).collect();
+        scores.clear();
+        scores.resize(rows * stride, 0.0);
+        for (block, (slot, next)) in blocks() {
+            let [columns, next] = [slot, next].map(|slot| pool.keys(*slot, layer, kv_head));
+            Product { rows, x: &q, x_stride: dim, columns, next }
+                .add_to::<LANES>(&mut scores[block * BLOCK..], stride);
         }
-        row = self.task.tiles::<2>(row, self.scores, self.out);
-        self.task.tiles::<1>(row, self.scores, self.out);
+
+        let mut shares = Vec::with_capacity(rows);
+        for (row, scores) in scores.chunks_exact_mut(stride).enumerate() {
+            shares.push(softmax(scores, positions[row / group] as usize + 1));
+        }
+
+        for (block, (slot, next)) in blocks() {
+            let (x, here) = (&scores[block * BLOCK..], BLOCK.min(keys - block * BLOCK));
+            for part in 0..dim / VALUES {
+                let [values, next] =
+                    [slot, next].map(|slot| pool.values(*slot, layer, kv_head, part));
+                Product { rows, x, x_stride: stride, columns: &values[..here * VALUES], next }
+                    .add_to::<LANES>(&mut out[part * VALUES..], dim);
+            }
+        }
+        for (row, share) in out.chunks_exact_mut(dim).zip(shares) {
+            row.iter_mut().for_each(|sum| *sum *= share);
+        }
     }
 }
 
@@ -124,87 +155,51 @@ impl Task<'_> {
     fn rows(&self) -> usize {
         self.positions.len() * self.group()
     }
+}
+
+/// Rows against a block's keys, or against 16 dimensions of its values.
+struct Product<'a> {
+    rows: usize,
+    x: &'a [f32],
+    x_stride: usize,
+    /// `[term, 16]`.
+    columns: &'a [f32],
+    /// The same of the next block. Blocks lie far apart, so the processor cannot guess it.
+    next: &'a [f32],
+}
+
+impl Product<'_> {
+    /// Rows are taken in tiles whose sums fit into the vector registers.
+    #[inline(always)]
+    fn add_to<const LANES: usize>(&self, out: &mut [f32], stride: usize) {
+        let mut row = 0;
+        if LANES >= 8 {
+            row = self.tiles::<4>(row, out, stride);
+            row = self.tiles::<3>(row, out, stride);
+        }
+        row = self.tiles::<2>(row, out, stride);
+        self.tiles::<1>(row, out, stride);
+    }
 
     /// Computes rows from `row` on, `R` at a time, as long as `R` are left; returns the next row.
     #[inline(always)]
-    fn tiles<const R: usize>(
-        &self,
-        mut row: usize,
-        scores: &mut Vec<f32>,
-        out: &mut [f32],
-    ) -> usize {
-        let dim = self.pool.shape().dim;
-        while row + R <= self.rows() {
-            self.tile::<R>(row, scores, &mut out[row * dim..(row + R) * dim]);
+    fn tiles<const R: usize>(&self, mut row: usize, out: &mut [f32], stride: usize) -> usize {
+        let columns = self.columns.as_chunks::<BLOCK>().0;
+        let ahead = |term| prefetch(&self.next[0], term * size_of::<[f32; BLOCK]>());
+        while row + R <= self.rows {
+            let x = std::array::from_fn(|r| &self.x[(row + r) * self.x_stride..]);
+            let mut sums = [[0.0; BLOCK]; R];
+            for (r, sums) in sums.iter_mut().enumerate() {
+                sums.copy_from_slice(&out[(row + r) * stride..][..BLOCK]);
+            }
+            sums =
+                if row == 0 { dots_and(sums, x, columns, ahead) } else { dots(sums, x, columns) };
+            for (r, sums) in sums.iter().enumerate() {
+                out[(row + r) * stride..][..BLOCK].copy_from_slice(sums);
+            }
             row += R;
         }
         row
-    }
-
-    /// Whole rows of scores first, then softmax, then the weighted values: each sum runs over the
-    /// keys in order of position, and keys that a row must not see add exactly nothing.
-    #[inline(always)]
-    fn tile<const R: usize>(&self, row: usize, scores: &mut Vec<f32>, out: &mut [f32]) {
-        let group = self.group();
-        let seen: [usize; R] =
-            std::array::from_fn(|r| self.positions[(row + r) / group] as usize + 1);
-        let keys = seen.iter().copied().fold(0, usize::max);
-        let stride = keys.next_multiple_of(BLOCK);
-        // What earlier tiles left behind is overwritten whole.
-        if scores.len() < R * stride {
-            scores.resize(R * stride, 0.0);
-        }
-        self.scores::<R>(row, stride, scores);
-        let mut shares = [0f32; R];
-        for (r, share) in shares.iter_mut().enumerate() {
-            *share = softmax(&mut scores[r * stride..(r + 1) * stride], seen[r]);
-        }
-        self.weigh::<R>(keys, scores, &shares, out);
-    }
-
-    /// Dot products of a tile with all keys of the blocks that hold the first `stride` tokens.
-    #[inline(always)]
-    fn scores<const R: usize>(&self, row: usize, stride: usize, scores: &mut [f32]) {
-        let (dim, group) = (self.pool.shape().dim, self.group());
-        let q: [&[f32]; R] = std::array::from_fn(|r| {
-            let (position, head) = ((row + r) / group, (row + r) % group);
-            &self.q[(position * self.heads + self.kv_head * group + head) * dim..][..dim]
-        });
-        for (block, slot) in self.slots[..stride / BLOCK].iter().enumerate() {
-            let keys = self.pool.keys(*slot, self.layer, self.kv_head);
-            let sums = dots([[0.0; BLOCK]; R], q, keys.as_chunks::<BLOCK>().0);
-            for (r, sums) in sums.iter().enumerate() {
-                scores[r * stride + block * BLOCK..][..BLOCK].copy_from_slice(sums);
-            }
-        }
-    }
-
-    /// `out = share · Σ weight · value` over the first `keys` keys.
-    #[inline(always)]
-    fn weigh<const R: usize>(
-        &self,
-        keys: usize,
-        weights: &[f32],
-        shares: &[f32; R],
-        out: &mut [f32],
-    ) {
-        let dim = self.pool.shape().dim;
-        let stride = keys.next_multiple_of(BLOCK);
-        for (part, from) in (0..dim).step_by(VALUES).enumerate() {
-            let mut sums = [[0f32; VALUES]; R];
-            for (block, slot) in self.slots[..stride / BLOCK].iter().enumerate() {
-                let first = block * BLOCK;
-                let here = BLOCK.min(keys - first);
-                let weights = std::array::from_fn(|r| &weights[r * stride + first..][..here]);
-                let values = self.pool.values(*slot, self.layer, self.kv_head, part);
-                sums = dots(sums, weights, &values.as_chunks::<VALUES>().0[..here]);
-            }
-            for (r, sums) in sums.iter().enumerate() {
-                for (place, sum) in out[r * dim + from..][..VALUES].iter_mut().zip(sums) {
-                    *place = sum * shares[r];
-                }
-            }
-        }
     }
 }
 

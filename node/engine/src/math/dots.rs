@@ -9,12 +9,24 @@
 /// turns the innermost loop into vectors; with the rows' elements side by side it does neither.
 #[inline(always)]
 pub(crate) fn dots<const R: usize, const N: usize>(
-    mut sums: [[f32; N]; R],
+    sums: [[f32; N]; R],
     rows: [&[f32]; R],
     columns: &[[f32; N]],
 ) -> [[f32; N]; R] {
+    dots_and(sums, rows, columns, |_| ())
+}
+
+/// The same, and calls `each` with the number of each term.
+#[inline(always)]
+pub(crate) fn dots_and<const R: usize, const N: usize>(
+    mut sums: [[f32; N]; R],
+    rows: [&[f32]; R],
+    columns: &[[f32; N]],
+    each: impl Fn(usize),
+) -> [[f32; N]; R] {
     let rows: [&[f32]; R] = rows.map(|row| &row[..columns.len()]);
     for (term, columns) in columns.iter().enumerate() {
+        each(term);
         let columns = *columns;
         for r in 0..R {
             let element = rows[r][term];

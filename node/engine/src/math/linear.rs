@@ -4,18 +4,21 @@
 mod tests;
 
 use super::dots::dots;
+use super::panel::{Format, Line, PANEL, Row, Take};
 use super::parallel::Threads;
 use super::simd::{Vectorised, widest};
+use model::Values;
 use std::ops::Range;
 
-/// Output columns that are stored and computed together.
-const PANEL: usize = 32;
+/// Inputs whose weights are expanded together; they stay in the first-level cache.
+const PIECE: usize = 64;
 
-/// A weight matrix, stored in panels of 32 outputs: within a panel the 32 weights of one input
-/// lie side by side. A single row reads the panels once from end to end; many rows reuse a panel
-/// while it is in the cache. Nothing is repacked at run time.
+/// A weight matrix, stored in panels of 32 outputs. A single row reads the panels once from end to
+/// end; for several rows each piece of a panel is expanded once and used for all.
 pub(crate) struct Linear {
-    panels: Vec<f32>,
+    lines: Vec<Line>,
+    /// The format of each panel, and its lines.
+    panels: Vec<(Format, Range<usize>)>,
     inputs: usize,
     outputs: usize,
 }
@@ -23,18 +26,23 @@ pub(crate) struct Linear {
 impl Linear {
     /// Packs matrices of `[outputs, inputs]`, row by row as model files hold them, one below the
     /// other. Each must be a whole number of rows.
-    pub(crate) fn pack(inputs: usize, matrices: &[&[f32]]) -> Self {
-        let rows = || matrices.iter().flat_map(|matrix| matrix.chunks_exact(inputs));
-        let outputs = rows().count();
-        let mut panels = vec![0f32; outputs.div_ceil(PANEL) * PANEL * inputs];
-        kernels::prefer_huge_pages(&mut panels);
-        for (output, row) in rows().enumerate() {
-            let panel = output / PANEL * PANEL * inputs;
-            for (input, weight) in row.iter().enumerate() {
-                panels[panel + input * PANEL + output % PANEL] = *weight;
-            }
+    pub(crate) fn pack(inputs: usize, matrices: &[Values]) -> Self {
+        let rows_of =
+            |matrix| (0..Values::len(matrix)).step_by(inputs).map(move |start| (matrix, start));
+        let rows: Vec<Row<'_>> = matrices.iter().flat_map(rows_of).collect();
+        let (mut panels, mut end) = (Vec::new(), 0);
+        for format in rows.chunks(PANEL).map(|rows| Format::of(rows, inputs)) {
+            panels.push((format, end..end + format.lines(inputs)));
+            end += format.lines(inputs);
         }
-        Self { panels, inputs, outputs }
+        let mut lines = Vec::with_capacity(end);
+        kernels::prefer_huge_pages(lines.spare_capacity_mut());
+        lines.resize(end, [0.0; PANEL]);
+        for (output, row) in rows.iter().enumerate() {
+            let (format, range) = panels[output / PANEL].clone();
+            format.pack(row, inputs, output % PANEL, &mut lines[range]);
+        }
+        Self { lines, panels, inputs, outputs: rows.len() }
     }
 
     /// Outputs of one row.
@@ -42,17 +50,19 @@ impl Linear {
         self.outputs
     }
 
+    fn panel(&self, index: usize) -> (Format, &[Line]) {
+        let (format, range) = self.panels[index].clone();
+        (format, &self.lines[range])
+    }
+
     /// Copies the weights of one output, `inputs` of them, to `into`.
     pub(crate) fn row(&self, output: usize, into: &mut [f32]) {
-        let panel = &self.panels[output / PANEL * PANEL * self.inputs..];
-        let weights = panel.iter().skip(output % PANEL).step_by(PANEL);
-        for (place, weight) in into.iter_mut().zip(weights) {
-            *place = *weight;
-        }
+        let (format, lines) = self.panel(output / PANEL);
+        format.expand::<1, 1>(lines, output % PANEL, &mut Store(into.as_chunks_mut().0));
     }
 
     /// `x · weightsᵀ` for each row of `x` (`inputs` long), written to `out` (`outputs` each).
-    pub(crate) fn apply(&self, x: &[f32], out: &mut Vec<f32>, threads: Threads) {
+    pub(crate) fn apply(&self, x: &[f32], out: &mut Vec<f32>, threads: &Threads) {
         let rows = x.len() / self.inputs;
         out.clear();
         out.resize(rows * self.outputs, 0.0);
@@ -81,6 +91,50 @@ impl Linear {
     }
 }
 
+/// Writes the weights out.
+struct Store<'a, const N: usize>(&'a mut [[f32; N]]);
+
+impl<const N: usize> Take<N> for Store<'_, N> {
+    #[inline(always)]
+    fn take<const K: usize>(&mut self, input: usize, weights: [[f32; N]; K]) {
+        self.0[input..input + K].copy_from_slice(&weights);
+    }
+}
+
+/// Adds their products with one row, in the order of [`dots`].
+struct Sums<'a, const N: usize> {
+    x: &'a [f32],
+    sums: [f32; N],
+}
+
+impl<const N: usize> Take<N> for Sums<'_, N> {
+    #[inline(always)]
+    #[allow(clippy::needless_range_loop)] // in this form the compiler vectorises them
+    fn take<const K: usize>(&mut self, input: usize, weights: [[f32; N]; K]) {
+        let x = &self.x[input..input + K];
+        for k in 0..K {
+            for n in 0..N {
+                self.sums[n] += x[k] * weights[k][n];
+            }
+        }
+    }
+}
+
+/// One row against a panel, `N` outputs at a time, so that all stays in registers.
+#[inline(always)]
+fn one_row<const LANES: usize, const N: usize>(
+    x: &[f32],
+    (format, lines): (Format, &[Line]),
+) -> Line {
+    let mut out = [0.0; PANEL];
+    for first in (0..PANEL).step_by(N) {
+        let mut sums = Sums { x, sums: [0.0; N] };
+        format.expand::<LANES, N>(lines, first, &mut sums);
+        out[first..first + N].copy_from_slice(&sums.sums);
+    }
+    out
+}
+
 struct Multiply<'a> {
     linear: &'a Linear,
     x: &'a [f32],
@@ -100,51 +154,63 @@ impl Vectorised for Multiply<'_> {
         let inputs = self.linear.inputs;
         let rows = self.x.len() / inputs;
         let columns = self.linear.columns(&self.panels);
-        for panel in self.panels {
-            let weights = &self.linear.panels[panel * PANEL * inputs..][..PANEL * inputs];
-            let panel = Panel {
-                x: self.x,
-                inputs,
-                weights: weights.as_chunks::<PANEL>().0,
-                from: panel * PANEL - columns.start,
-                stride: columns.len(),
-            };
-            let mut row = 0;
-            if LANES >= 16 {
-                row = panel.tiles::<4>(row, rows, self.out);
+        let mut expanded = Aligned([[0.0; PANEL]; PIECE]);
+        let mut sums = vec![[0.0; PANEL]; rows];
+        for index in self.panels {
+            let (format, lines) = self.linear.panel(index);
+            if let [sums] = &mut sums[..] {
+                *sums = match LANES {
+                    16.. => one_row::<LANES, 32>(self.x, (format, lines)),
+                    _ => one_row::<LANES, 16>(self.x, (format, lines)),
+                };
+            } else {
+                sums.fill([0.0; PANEL]);
+                for (piece, lines) in lines.chunks(format.lines(PIECE)).enumerate() {
+                    let from = piece * PIECE;
+                    format.expand::<LANES, PANEL>(lines, 0, &mut Store(&mut expanded.0));
+                    let weights = &expanded.0[..PIECE.min(inputs - from)];
+                    let piece = Piece { x: self.x, inputs, from, weights };
+                    let mut row = 0;
+                    if LANES >= 16 {
+                        row = piece.tiles::<8>(row, &mut sums);
+                        row = piece.tiles::<4>(row, &mut sums);
+                    }
+                    if LANES >= 8 {
+                        row = piece.tiles::<2>(row, &mut sums);
+                    }
+                    piece.tiles::<1>(row, &mut sums);
+                }
             }
-            if LANES >= 8 {
-                row = panel.tiles::<2>(row, rows, self.out);
+            // The last panel is cut where the outputs end.
+            let from = index * PANEL - columns.start;
+            let width = PANEL.min(columns.len() - from);
+            for (out, sums) in self.out.chunks_exact_mut(columns.len()).zip(&sums) {
+                out[from..from + width].copy_from_slice(&sums[..width]);
             }
-            panel.tiles::<1>(row, rows, self.out);
         }
     }
 }
 
-/// One panel and the rows it is multiplied with.
-struct Panel<'a> {
+#[repr(align(64))]
+struct Aligned([Line; PIECE]);
+
+/// The expanded weights of some inputs of a panel, and the rows they are multiplied with.
+struct Piece<'a> {
     x: &'a [f32],
     inputs: usize,
-    weights: &'a [[f32; PANEL]],
-    /// Column of the output where the panel begins.
+    /// The first of its inputs.
     from: usize,
-    /// Columns of the output.
-    stride: usize,
+    weights: &'a [Line],
 }
 
-impl Panel<'_> {
-    /// Computes rows from `row` on, `R` at a time, as long as `R` are left; returns the next row.
+impl Piece<'_> {
+    /// Adds to the sums of rows from `row` on, `R` at a time, as long as `R` are left; returns the
+    /// next row.
     #[inline(always)]
-    fn tiles<const R: usize>(&self, mut row: usize, rows: usize, out: &mut [f32]) -> usize {
-        // The last panel is cut where the outputs end.
-        let width = PANEL.min(self.stride - self.from);
-        while row + R <= rows {
-            let x = std::array::from_fn(|r| &self.x[(row + r) * self.inputs..][..self.inputs]);
-            let sums = dots([[0.0; PANEL]; R], x, self.weights);
-            for (r, sums) in sums.iter().enumerate() {
-                let place = (row + r) * self.stride + self.from;
-                out[place..place + width].copy_from_slice(&sums[..width]);
-            }
+    fn tiles<const R: usize>(&self, mut row: usize, sums: &mut [Line]) -> usize {
+        for tile in sums[row..].as_chunks_mut::<R>().0 {
+            let x = std::array::from_fn(|r| &self.x[(row + r) * self.inputs + self.from..]);
+            *tile = dots(*tile, x, self.weights);
             row += R;
         }
         row

@@ -1,3 +1,3 @@
 //! Loops written once, compiled for the processor's vectors.
 
-pub(crate) use kernels::simd::{Vectorised, widest};
+pub(crate) use kernels::simd::{Vectorised, prefetch, widest};

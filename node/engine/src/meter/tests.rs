@@ -10,13 +10,13 @@ fn step(rows: usize, start: u64) -> Step {
 #[test]
 fn finds_the_cost_of_tokens_and_of_context() {
     let mut meter = Meter::default();
-    assert_eq!((meter.prefill_rate(), meter.attention_ns(), meter.decode_ms()), (0.0, 0.0, 0.0));
+    assert_eq!((meter.prefill_rate(), meter.costs()), (0.0, Costs::default()));
     for _ in 0..50 {
         meter.step(step(64, 0));
         meter.step(step(64, 1_000));
     }
     assert!((meter.prefill_rate() - 1_000.0).abs() < 5.0, "{}", meter.prefill_rate());
-    assert!((meter.attention_ns() - 500.0).abs() < 10.0, "{}", meter.attention_ns());
+    assert!((meter.costs().pair * 1e6 - 500.0).abs() < 10.0, "{:?}", meter.costs());
 }
 
 #[test]

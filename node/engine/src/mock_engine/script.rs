@@ -17,7 +17,7 @@
 #[cfg(test)]
 mod tests;
 
-use mock::Script;
+use batch::mock::Script;
 use model::{Model, RenderRequest, Tokenizer};
 use protocol::hash::Token;
 use protocol::time::Span;

@@ -22,11 +22,11 @@ fn useless_settings_are_told() {
         change(&mut config);
         let dram = Pool::new(dram, 1).unwrap();
         let (events, _reader) = tokio::sync::mpsc::channel(1);
-        MockEngine::start(&model, dram, &config, events).unwrap_err().to_string()
+        Resident::mock(&model, dram, &config, events).unwrap_err().to_string()
     };
     assert_eq!(
         start(|_| {}, 4096),
-        "engine setting dram slots: hold 4096 bytes, a mock block has 16384"
+        "engine setting dram slots: hold 4096 bytes, a block has 16384"
     );
     assert_eq!(
         start(|config| config.timing.speedup_ratio = 0.0, 16384),

@@ -13,48 +13,29 @@ const SILENCE_MIN: Duration = Duration::from_secs(5);
 const SILENCE_FACTOR: u32 = 10;
 
 /// The engine's last signs of life.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Pulse(Mutex<State>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
-    /// Whether it has something to compute.
-    busy: bool,
-    /// The end of the last step, or when it became busy.
-    last: Instant,
-    step: Duration,
+    /// Since when it works, and how long that may take.
+    busy: Option<(Instant, Duration)>,
     died: Option<String>,
 }
 
 impl Pulse {
-    pub(crate) fn new(now: Instant) -> Self {
-        let state = State { busy: false, last: now, step: Duration::ZERO, died: None };
-        Self(Mutex::new(state))
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A step begins.
-    pub(crate) fn begin(&self, now: Instant) {
-        let mut state = self.lock();
-        if !state.busy {
-            state.busy = true;
-            state.last = now;
-        }
+    /// The thread begins work that may take `step`.
+    pub(crate) fn begin(&self, now: Instant, step: Duration) {
+        self.lock().busy = Some((now, step));
     }
 
-    /// A step ended: each brings a token or a chunk of a prompt. The next may take `step`.
-    pub(crate) fn beat(&self, now: Instant, step: Duration) {
-        let mut state = self.lock();
-        state.last = now;
-        state.step = step;
-    }
-
-    /// Nothing can be computed now.
+    /// That work is done.
     pub(crate) fn rest(&self) {
-        self.lock().busy = false;
+        self.lock().busy = None;
     }
 
     pub(crate) fn die(&self, reason: String) {
@@ -66,9 +47,9 @@ impl Pulse {
         if let Some(reason) = &state.died {
             return Health::Died { reason: reason.clone() };
         }
-        let silence = now.saturating_duration_since(state.last);
-        let most = SILENCE_MIN.max(state.step.saturating_mul(SILENCE_FACTOR));
-        if state.busy && silence > most {
+        let Some((since, step)) = state.busy else { return Health::Healthy };
+        let silence = now.saturating_duration_since(since);
+        if silence > SILENCE_MIN.max(step.saturating_mul(SILENCE_FACTOR)) {
             let reason = format!("the engine has work but has completed no step for {silence:.1?}");
             return Health::Sick { reason };
         }

@@ -1,6 +1,6 @@
 //! A small block manager around an engine, and what tests ask of it.
 
-use engine::{Embedded, EmbeddedConfig, Engine, Job, MockConfig, MockEngine, storage_namespace};
+use engine::{EmbeddedConfig, Engine, Job, MockConfig, Resident, storage_namespace};
 use kernels::Pool;
 use model::Model;
 use protocol::block::{ContentDigest, Generation, SlotId, SlotRef};
@@ -90,7 +90,7 @@ impl House {
     ) -> Self {
         let (events, reader) = channel(8);
         let config = adjust(EmbeddedConfig::new(EngineId(0), "test", Instant::now()));
-        let engine = Embedded::start(Arc::clone(model), Arc::clone(&dram), config, events);
+        let engine = Resident::embedded(model, Arc::clone(&dram), &config, events);
         Self::around(engine.expect("the engine starts"), dram, reader)
     }
 
@@ -102,7 +102,7 @@ impl House {
     ) -> Self {
         let (events, reader) = channel(8);
         let config = adjust(MockConfig::new(EngineId(0), "test", Instant::now()));
-        let engine = MockEngine::start(model, Arc::clone(&dram), &config, events);
+        let engine = Resident::mock(model, Arc::clone(&dram), &config, events);
         Self::around(engine.expect("the engine starts"), dram, reader)
     }
 

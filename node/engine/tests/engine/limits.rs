@@ -1,7 +1,7 @@
 //! Limits: lengths, slots, readers, places, malformed jobs.
 
 use crate::house::{House, Stream, TINY, references};
-use engine::{Embedded, EmbeddedConfig, EngineError, Health, storage_namespace};
+use engine::{EmbeddedConfig, EngineError, Health, Resident, storage_namespace};
 use protocol::block::SlotRef;
 use protocol::hash::Token;
 use protocol::id::EngineId;
@@ -300,7 +300,7 @@ fn senseless_settings_are_named() {
         adjust(&mut config);
         let (events, _reader) = tokio::sync::mpsc::channel(1);
         let dram = kernels::Pool::new(bytes, 1).unwrap();
-        match Embedded::start(Arc::clone(&TINY), dram, config, events) {
+        match Resident::embedded(&TINY, dram, &config, events) {
             Err(EngineError::Setting { setting, .. }) => setting,
             other => panic!("{other:?}"),
         }

@@ -3,7 +3,7 @@
 //! SmolLM2 is tried when its file is there (`DYNAMO_TEST_MODEL`, or the cache that set-up fills):
 //! six prompts of it, all with `DYNAMO_TEST_FULL=1`.
 
-use crate::house::{House, LATER, Reference, TINY, references};
+use crate::house::{House, LATER, Reference, TINY, fixtures, references};
 use model::Model;
 use protocol::id::NodeId;
 use protocol::op::{Arriving, ArrivingFrom};
@@ -97,6 +97,31 @@ fn with_pool(mut config: engine::EmbeddedConfig, tokens: u32) -> engine::Embedde
 fn the_tiny_model_equals_its_reference_batched() {
     let house = House::start(&TINY, |config| with_pool(config, 2048 * 16));
     check_batched(&house, &references("tiny-qwen3.json"));
+}
+
+/// The GGUF files mix six types of weights, also among the projections that are packed together.
+#[test]
+fn qwen2_and_mistral_equal_their_references_from_both_formats_on_several_threads() {
+    let families = fixtures().join("families");
+    for name in ["qwen2", "mistral", "qwen2.gguf", "mistral.gguf"] {
+        let (folder, mut path) = (tempfile::tempdir().unwrap(), families.join(name));
+        if path.is_dir() {
+            // The references are token ids, so any vocabulary of this size will do.
+            let tokenizer = r#"{"model": {"type": "BPE", "vocab": {"a": 511}, "merges": []}}"#;
+            std::fs::write(folder.path().join("tokenizer.json"), tokenizer).unwrap();
+            for file in ["config.json", "model.safetensors"] {
+                std::fs::copy(path.join(file), folder.path().join(file)).unwrap();
+            }
+            path = folder.path().into();
+        }
+        let model = Arc::new(Model::open(&path).unwrap());
+        let references = references(&format!("{name}.json"));
+        assert!(references.len() >= 2);
+        let here = House::start(&model, |config| engine::EmbeddedConfig { threads: 3, ..config });
+        let there = House::with_dram(&model, Arc::clone(&here.dram), |config| config);
+        references.iter().for_each(|reference| check_paths(&here, &there, reference));
+        check_batched(&here, &references);
+    }
 }
 
 fn smollm2() -> Option<Arc<Model>> {

@@ -58,8 +58,9 @@ fn arch(fields: &Fields<'_>) -> Result<Arch, ModelError> {
     const FIELD: &str = "general.architecture";
     match fields.need(FIELD, fields.text(FIELD)?)? {
         "llama" => Ok(Arch::Llama),
+        "qwen2" => Ok(Arch::Qwen2),
         "qwen3" => Ok(Arch::Qwen3),
-        other => Err(ModelError::unsupported(fields.path(), FIELD, other, "llama, qwen3")),
+        other => Err(ModelError::unsupported(fields.path(), FIELD, other, "llama, qwen2, qwen3")),
     }
 }
 

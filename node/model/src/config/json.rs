@@ -4,26 +4,25 @@ use super::{Arch, ModelConfig, RopeScaling};
 use crate::ModelError;
 use crate::fields::{Fields, short};
 
-/// Defaults of the two families where `config.json` leaves a field out (transformers'
-/// `LlamaConfig` and `Qwen3Config`).
+/// Defaults of transformers where `config.json` leaves a field out.
 struct Defaults {
     head_dim: Option<usize>,
     max_position: usize,
+    /// Tokens that attention looks back, if not all.
+    window: Option<usize>,
 }
 
 /// Reads the configuration; `eos` of other files is added by the caller.
 pub(crate) fn from_json(fields: &Fields<'_>) -> Result<ModelConfig, ModelError> {
-    let arch = arch(fields)?;
+    let (arch, defaults) = family(fields)?;
     refuse_variants(fields)?;
-    let defaults = match arch {
-        Arch::Llama => Defaults { head_dim: None, max_position: 2048 },
-        Arch::Qwen3 => Defaults { head_dim: Some(128), max_position: 32_768 },
-    };
     let size = |name: &str| fields.need(name, fields.size(name)?);
     let hidden = size("hidden_size")?;
     let heads = size("num_attention_heads")?;
     let head_dim = fields.size("head_dim")?.or(defaults.head_dim);
     let (rope_theta, rope_scaling) = rope(fields)?;
+    // Within its window, sliding-window attention is full attention.
+    let max_position = fields.size("max_position_embeddings")?.unwrap_or(defaults.max_position);
     let config = ModelConfig {
         arch,
         hidden,
@@ -36,7 +35,7 @@ pub(crate) fn from_json(fields: &Fields<'_>) -> Result<ModelConfig, ModelError> 
         rms_eps: fields.number("rms_norm_eps")?.unwrap_or(1e-6),
         rope_theta,
         rope_scaling,
-        max_position: fields.size("max_position_embeddings")?.unwrap_or(defaults.max_position),
+        max_position: max_position.min(defaults.window.unwrap_or(usize::MAX)),
         tie_word_embeddings: fields.flag("tie_word_embeddings")?.unwrap_or(false),
         bos: fields.ids("bos_token_id")?.first().copied(),
         eos: fields.ids("eos_token_id")?,
@@ -44,16 +43,25 @@ pub(crate) fn from_json(fields: &Fields<'_>) -> Result<ModelConfig, ModelError> 
     config.check(fields.path())
 }
 
-fn arch(fields: &Fields<'_>) -> Result<Arch, ModelError> {
-    const SUPPORTED: &str = "LlamaForCausalLM, Qwen3ForCausalLM";
+fn family(fields: &Fields<'_>) -> Result<(Arch, Defaults), ModelError> {
+    const SUPPORTED: &str =
+        "LlamaForCausalLM, MistralForCausalLM, Qwen2ForCausalLM, Qwen3ForCausalLM";
     let named = fields.get("architectures").and_then(|list| list.get(0)?.as_str());
     let (field, found) = match named {
         Some(name) => ("architectures", Some(name)),
         None => ("model_type", fields.text("model_type")?),
     };
+    let defaults = |max_position| Defaults { head_dim: None, max_position, window: None };
     match found {
-        Some("LlamaForCausalLM" | "llama") => Ok(Arch::Llama),
-        Some("Qwen3ForCausalLM" | "qwen3") => Ok(Arch::Qwen3),
+        Some("LlamaForCausalLM" | "llama") => Ok((Arch::Llama, defaults(2048))),
+        Some("MistralForCausalLM" | "mistral") => Ok((
+            Arch::Llama,
+            Defaults { window: fields.size("sliding_window")?, ..defaults(131_072) },
+        )),
+        Some("Qwen2ForCausalLM" | "qwen2") => Ok((Arch::Qwen2, defaults(32_768))),
+        Some("Qwen3ForCausalLM" | "qwen3") => {
+            Ok((Arch::Qwen3, Defaults { head_dim: Some(128), ..defaults(32_768) }))
+        }
         Some(other) => Err(ModelError::unsupported(fields.path(), field, other, SUPPORTED)),
         None => Err(fields.error("architectures", "is missing")),
     }

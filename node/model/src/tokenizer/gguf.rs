@@ -5,13 +5,15 @@ use super::{Tokenizer, ends};
 use crate::ModelError;
 use crate::gguf::{Header, Value};
 use std::path::Path;
+use tokenizers::decoders::{self, byte_fallback::ByteFallback, fuse::Fuse, strip::Strip};
 use tokenizers::models::bpe::{BPE, Vocab};
-use tokenizers::normalizers::unicode::NFC;
+use tokenizers::normalizers::{self, NFC, Prepend, Replace};
 use tokenizers::pre_tokenizers::byte_level::ByteLevel;
 use tokenizers::processors::template::TemplateProcessing;
-use tokenizers::{AddedToken, NormalizerWrapper, PostProcessorWrapper};
+use tokenizers::{AddedToken, DecoderWrapper, NormalizerWrapper, PostProcessorWrapper};
 
 /// llama.cpp's token types that are matched in the text before anything else.
+const UNKNOWN: u64 = 2;
 const CONTROL: u64 = 3;
 const USER_DEFINED: u64 = 4;
 
@@ -23,9 +25,10 @@ pub(crate) fn from_gguf(
 ) -> Result<Tokenizer, ModelError> {
     let meta = Meta { path, header };
     let kind = meta.text("model")?.unwrap_or("");
-    if kind != "gpt2" {
+    if !["gpt2", "llama"].contains(&kind) {
         let field = "tokenizer.ggml.model";
-        let supported = "gpt2 (byte-level BPE); use this model's safetensors instead";
+        let supported =
+            "gpt2 (byte-level BPE), llama (SentencePiece); use this model's safetensors instead";
         return Err(ModelError::unsupported(path, field, kind, supported));
     }
     let tokens = meta.texts("tokens")?;
@@ -36,6 +39,24 @@ pub(crate) fn from_gguf(
             return Err(ModelError::damaged(path, format!("the token {token:?} occurs twice")));
         }
     }
+    let (mut library, add_bos) = match kind {
+        "gpt2" => byte_level(&meta, vocab, warnings)?,
+        _ => (sentencepiece(&meta, &tokens, vocab)?, true),
+    };
+    if let Some(processor) = meta.begin_and_end(&tokens, add_bos)? {
+        library.with_post_processor(Some(processor));
+    }
+    library.add_tokens(meta.added(&tokens)?).map_err(|e| ModelError::tokenizer(path, e))?;
+    Tokenizer::from_library(path, library)
+}
+
+/// Byte-level BPE, and whether its texts begin with a BOS token unless the file says otherwise.
+fn byte_level(
+    meta: &Meta<'_>,
+    vocab: Vocab,
+    warnings: &mut Vec<String>,
+) -> Result<(tokenizers::Tokenizer, bool), ModelError> {
+    let path = meta.path;
     let merge = |merge: &&str| {
         let halves = merge.split_once(' ').map(|(a, b)| (a.to_owned(), b.to_owned()));
         halves.ok_or_else(|| ModelError::damaged(path, format!("the merge {merge:?} has no space")))
@@ -64,11 +85,50 @@ pub(crate) fn from_gguf(
     }
     library.with_pre_tokenizer(Some(splitter.build().map_err(lib)?));
     library.with_decoder(Some(ByteLevel::new(false, false, false)));
-    if let Some(processor) = meta.begin_and_end(&tokens, splitter.add_bos)? {
-        library.with_post_processor(Some(processor));
+    Ok((library, splitter.add_bos))
+}
+
+/// SentencePiece's BPE, as Llama 2 and Mistral have it: the neighbours that make the token with the
+/// highest score are joined first, and characters without a token are spelt in bytes. As in
+/// llama.cpp, a space is put before each stretch of text between control tokens.
+fn sentencepiece(
+    meta: &Meta<'_>,
+    tokens: &[&str],
+    vocab: Vocab,
+) -> Result<tokenizers::Tokenizer, ModelError> {
+    const SPACE: &str = "\u{2581}";
+    /// SentencePiece's own bound on a token is 512 characters.
+    const LONGEST: usize = 2048;
+    let lib = |e: tokenizers::Error| ModelError::tokenizer(meta.path, e);
+    let scores = meta.get("scores").and_then(Value::array).filter(|all| all.len() == tokens.len());
+    let scores = scores.ok_or_else(|| meta.wrong("scores", "a list with one number per token"))?;
+    let score = |value: &Value| if let Value::Float(score) = value { *score } else { 0.0 };
+    let mut ranked: Vec<_> = tokens.iter().zip(scores.iter().map(score)).collect();
+    ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
+    let mut merges = Vec::new();
+    for (token, _) in ranked.into_iter().filter(|(token, _)| token.len() <= LONGEST) {
+        let halves = token.char_indices().skip(1).map(|(at, _)| token.split_at(at));
+        let known = halves.filter(|(a, b)| vocab.contains_key(*a) && vocab.contains_key(*b));
+        merges.extend(known.map(|(a, b)| (a.to_owned(), b.to_owned())));
     }
-    library.add_tokens(meta.added(&tokens)?).map_err(lib)?;
-    Tokenizer::from_library(path, library)
+    let mut bpe = BPE::builder().vocab_and_merges(vocab, merges).byte_fallback(true);
+    if let Some((unknown, _)) = meta.token("unknown_token_id", tokens)? {
+        bpe = bpe.unk_token(unknown.to_owned());
+    }
+    let mut library = tokenizers::Tokenizer::new(bpe.build().map_err(lib)?);
+    let mut normalizers = vec![Replace::new(" ", SPACE).map_err(lib)?.into()];
+    let mut decoders = vec![
+        DecoderWrapper::Replace(Replace::new(SPACE, " ").map_err(lib)?),
+        ByteFallback::new().into(),
+        Fuse::new().into(),
+    ];
+    if meta.flag("add_space_prefix", true)? {
+        normalizers.push(Prepend::new(SPACE.into()).into());
+        decoders.push(Strip::new(' ', 1, 0).into());
+    }
+    library.with_normalizer(Some(normalizers::Sequence::new(normalizers))).map_err(lib)?;
+    library.with_decoder(Some(decoders::sequence::Sequence::new(decoders)));
+    Ok(library)
 }
 
 /// Digest of everything in the metadata that shapes tokens, chat template included.
@@ -196,8 +256,8 @@ impl<'a> Meta<'a> {
             _ if ends::is_never_text(token) => {
                 Some(AddedToken::from(*token, true).normalized(false))
             }
-            Some(kind @ (CONTROL | USER_DEFINED)) if !token.is_empty() => {
-                Some(AddedToken::from(*token, kind == CONTROL).normalized(false))
+            Some(kind @ (UNKNOWN | CONTROL | USER_DEFINED)) if !token.is_empty() => {
+                Some(AddedToken::from(*token, kind != USER_DEFINED).normalized(false))
             }
             _ => None,
         });

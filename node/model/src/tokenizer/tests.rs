@@ -88,11 +88,25 @@ fn begin_and_end_only_when_asked_for() {
 }
 
 #[test]
+fn a_sentencepiece_vocabulary_gives_the_tokens_of_sentencepiece() {
+    let fixtures = Path::new(FIXTURE).join("..");
+    let model = crate::Model::open(&fixtures.join("families/mistral.gguf")).unwrap();
+    let tokenizer = model.tokenizer();
+    let cases = std::fs::read(fixtures.join("reference/sentencepiece.json")).unwrap();
+    for (text, expected) in serde_json::from_slice::<Vec<(String, Vec<u32>)>>(&cases).unwrap() {
+        let tokens = tokenizer.encode(&text, false);
+        assert_eq!(ids(&tokens), expected, "{text}");
+        assert_eq!(tokenizer.decode(&tokens), text);
+    }
+    assert_eq!(tokenizer.encode("<s>the", false), tokenizer.encode("the", true));
+}
+
+#[test]
 fn other_vocabularies_are_named() {
     let message = from_gguf(&gguf("superbpe")).unwrap_err().to_string();
     assert!(message.contains("superbpe") && message.contains("smollm"), "{message}");
-    let spm = Writer::default().text("tokenizer.ggml.model", "llama");
-    assert!(matches!(from_gguf(&spm), Err(ModelError::Unsupported { .. })));
+    let unigram = Writer::default().text("tokenizer.ggml.model", "t5");
+    assert!(matches!(from_gguf(&unigram), Err(ModelError::Unsupported { .. })));
     let short = Writer::default()
         .text("tokenizer.ggml.model", "gpt2")
         .texts("tokenizer.ggml.tokens", &["a".into()]);

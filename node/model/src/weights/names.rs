@@ -60,6 +60,12 @@ pub(super) fn needed(config: &crate::ModelConfig) -> Vec<(String, Vec<usize>)> {
             push("self_attn.q_norm", vec![config.head_dim]);
             push("self_attn.k_norm", vec![config.head_dim]);
         }
+        if config.arch == crate::Arch::Qwen2 {
+            let bias = |(part, rows)| {
+                (format!("model.layers.{layer}.self_attn.{part}_proj.bias"), vec![rows])
+            };
+            all.extend([("q", queries), ("k", keys), ("v", keys)].map(bias));
+        }
     }
     all
 }

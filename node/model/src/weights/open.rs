@@ -107,11 +107,13 @@ impl Opened {
 
     /// Checks that the decoder of `config` finds each tensor, in its shape; `path` is for messages.
     pub(crate) fn check(self, config: &ModelConfig, path: &Path) -> Result<Weights, ModelError> {
-        let of_layers = |name: &&String| name.starts_with("model.layers.");
-        if let Some(bias) = self.entries.keys().filter(of_layers).find(|n| n.ends_with(".bias")) {
-            return Err(ModelError::unsupported(path, bias, "present", "layers without biases"));
+        let needed = names::needed(config);
+        let is_bias = |name: &&String| name.starts_with("model.layers.") && name.ends_with(".bias");
+        let is_unused = |name: &&String| needed.iter().all(|(used, _)| used != *name);
+        if let Some(bias) = self.entries.keys().filter(is_bias).find(is_unused) {
+            return Err(ModelError::unsupported(path, bias, "present", "layers without this bias"));
         }
-        for (name, expected) in names::needed(config) {
+        for (name, expected) in needed {
             let Some(entry) = self.entries.get(&name) else {
                 return Err(ModelError::TensorMissing { path: path.to_owned(), name });
             };

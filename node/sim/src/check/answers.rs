@@ -3,6 +3,7 @@
 
 use crate::host::engine_config;
 use crate::scenario::Scenario;
+use batch::mock;
 use protocol::block::{Generation, SlotId, SlotRef};
 use protocol::hash::Token;
 use protocol::id::{EngineId, RequestId};
@@ -169,13 +170,12 @@ fn reference(config: &mock::Config, prompt: &Prompt) -> Result<(Vec<Token>, Fini
     let slots = u32::try_from(most.div_ceil(block) + 1).unwrap_or(u32::MAX);
     let mut config = config.clone();
     config.spec.slots = slots;
-    let mut engine = mock::Engine::new(config).map_err(|error| error.to_string())?;
+    let mut engine = config.engine().map_err(|error| error.to_string())?;
     let slot = |slot| SlotRef { slot: SlotId(slot), generation: Generation(1) };
     let lease = LeaseId(1);
     let grant =
         Grant { lease, slots: (0..slots).map(slot).collect(), ready: 0, arriving: Vec::new() };
     let job = mock::Job {
-        request: prompt.id,
         grant,
         prompt: prompt.tokens.clone(),
         sampling: prompt.sampling,
@@ -183,7 +183,7 @@ fn reference(config: &mock::Config, prompt: &Prompt) -> Result<(Vec<Token>, Fini
         priority: 0,
         arrived: Time::ZERO,
         serving_node: protocol::id::NodeId([0; 32]),
-        script: None,
+        state: mock::Answer::default(),
         resumed: 0,
     };
     let (mut tokens, mut out) = (Vec::new(), Vec::new());
@@ -191,11 +191,11 @@ fn reference(config: &mock::Config, prompt: &Prompt) -> Result<(Vec<Token>, Fini
     loop {
         for effect in out.drain(..) {
             match effect {
-                mock::Out::Item(_, StreamItem::Tokens(more)) => tokens.extend(more),
-                mock::Out::Item(_, StreamItem::Finished(finish)) => {
+                batch::Out::Item(_, StreamItem::Tokens(more)) => tokens.extend(more),
+                batch::Out::Item(_, StreamItem::Finished(finish)) => {
                     return Ok((tokens, finish.reason));
                 }
-                mock::Out::Refused(_, refusal) => return Err(refusal.to_string()),
+                batch::Out::Refused(_, refusal) => return Err(refusal.to_string()),
                 _ => {}
             }
         }

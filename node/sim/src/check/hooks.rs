@@ -273,8 +273,7 @@ impl World {
         let Some(found) = live.engines.get(&engine) else { return };
         let stats = found.machine.stats();
         let wrong = [
-            (stats.wrong_bytes, "a block was copied in whose contents do not match its tokens"),
-            (stats.wrong_slots, "a block was reused whose contents do not match its tokens"),
+            (stats.wrong_blocks, "a block was used whose contents do not match its tokens"),
             (stats.overwritten, "a slot was written by another sequence"),
         ];
         if let Some((_, text)) = wrong.into_iter().find(|(count, _)| *count > 0) {

@@ -8,7 +8,7 @@ use crate::config::EngineConfig;
 use crate::fault::Fault;
 use crate::limits::fit_threads;
 use crate::{files, models};
-use engine::{Embedded, EmbeddedConfig, MockConfig, MockEngine, Scripts};
+use engine::{EmbeddedConfig, MockConfig, Resident, Scripts};
 use kernels::Pool;
 use model::Model;
 use protocol::block::StorageNamespace;
@@ -67,11 +67,8 @@ fn memory(config: &EngineConfig, model: &Model, storage: &StorageNamespace) -> [
     if config.is_mock() {
         return [0, 0];
     }
-    // Every matrix has one side of the hidden size, and is held as f32.
-    let shape = model.config();
-    let layer = 2 * (shape.heads + shape.kv_heads) * shape.head_dim + 3 * shape.intermediate;
-    let embeddings = shape.vocab * if shape.tie_word_embeddings { 1 } else { 2 };
-    let weights = ((shape.layers * layer + embeddings) * shape.hidden * size_of::<f32>()) as u64;
+    // Packed, the common types take up to a third more than in their files.
+    let weights = model.weights().file_bytes() / 3 * 4;
     let blocks = u64::from(config.kv_tokens.div_ceil(storage.block_tokens.max(1)));
     [weights, blocks.saturating_mul(storage.block_bytes)]
 }
@@ -92,7 +89,7 @@ fn starter(
         return Ok(Arc::new(move || {
             let (sender, events) = mpsc::channel(EVENTS_MAX);
             let engine =
-                MockEngine::start(&model, dram.clone(), &settings, sender).map_err(|error| {
+                Resident::mock(&model, dram.clone(), &settings, sender).map_err(|error| {
                     Fault::new(error, "check the [engine.mock] section and --model")
                 })?;
             Ok(Started { engine, events, admission: batch_of(settings.max_batch) })
@@ -107,7 +104,7 @@ fn starter(
     };
     Ok(Arc::new(move || {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
-        let engine = Embedded::start(model.clone(), dram.clone(), settings.clone(), sender)
+        let engine = Resident::embedded(&model, dram.clone(), &settings, sender)
             .map_err(|error| Fault::new(error, "check the [engine] section and --model"))?;
         Ok(Started {
             engine,

@@ -14,7 +14,7 @@ fn filled(slots: &[usize], tokens: usize) -> KvPool {
     let mut pool = KvPool::new(SHAPE, 40);
     let poison = f32::NAN.to_le_bytes().repeat(SHAPE.floats());
     for slot in 0..40 {
-        assert!(pool.import(slot, &poison));
+        pool.import(slot, &poison);
     }
     for token in 0..tokens {
         let row = |salt: usize| -> Vec<f32> {
@@ -60,7 +60,7 @@ fn equals_softmax_attention_in_double_precision() {
         let q = queries(&[position]);
         let mut out = vec![0.0; WIDTH];
         let query = Query { q: &q, positions: &[position], slots: &slots };
-        attend(&pool, 1, HEADS, &[query], &mut out, Threads::new(1));
+        attend(&pool, 1, HEADS, &[query], &mut out, &Threads::new(1));
         for head in 0..HEADS {
             let truth = truth(&pool, &slots, &q, position as usize, head);
             for (out, truth) in out[head * SHAPE.dim..].iter().zip(truth) {
@@ -85,7 +85,7 @@ fn a_row_has_the_same_bits_alone_and_among_others_in_any_tile_on_any_thread() {
             let mut out = vec![0.0; WIDTH];
             let q = queries(&[*position]);
             let query = Query { q: &q, positions: &[*position], slots: &slots };
-            attend(&pool, 1, HEADS, &[query], &mut out, Threads::new(1));
+            attend(&pool, 1, HEADS, &[query], &mut out, &Threads::new(1));
             bits(&out)
         })
         .collect();
@@ -97,7 +97,7 @@ fn a_row_has_the_same_bits_alone_and_among_others_in_any_tile_on_any_thread() {
             Query { q: second, positions: &positions[20..], slots: &slots },
         ];
         let mut out = vec![0.0; 75 * WIDTH];
-        attend(&pool, 1, HEADS, &queries, &mut out, Threads::new(threads));
+        attend(&pool, 1, HEADS, &queries, &mut out, &Threads::new(threads));
         assert!(bits(&out) == alone);
     }
     let q = queries(&positions);
@@ -113,8 +113,8 @@ fn a_row_has_the_same_bits_alone_and_among_others_in_any_tile_on_any_thread() {
     let mut scores = Vec::new();
     let mut tiles = [(); 3].map(|()| vec![0.0; task.rows() * SHAPE.dim]);
     let [four, eight, sixteen] = &mut tiles;
-    Run { task: &task, scores: &mut scores, out: four }.run::<4>();
-    Run { task: &task, scores: &mut scores, out: eight }.run::<8>();
-    Run { task: &task, scores: &mut scores, out: sixteen }.run::<16>();
+    kernels::simd::up_to(4, Run { task: &task, scores: &mut scores, out: four });
+    kernels::simd::up_to(8, Run { task: &task, scores: &mut scores, out: eight });
+    kernels::simd::up_to(16, Run { task: &task, scores: &mut scores, out: sixteen });
     assert!(bits(&tiles[0]) == bits(&tiles[1]) && bits(&tiles[0]) == bits(&tiles[2]));
 }

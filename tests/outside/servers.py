@@ -1,0 +1,50 @@
+"""What the benchmarks share: servers on loopback, and requests to them."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from contextlib import contextmanager, suppress
+
+HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def send(port, path, body=None):
+    data = body and json.dumps(body).encode()
+    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data, {"content-type": "application/json"})
+    return HTTP.open(request)
+
+
+def ask(port, path, body=None):
+    return json.loads(send(port, path, body).read() or "null")
+
+
+@contextmanager
+def running(command, log, port, probe="/health", **options):
+    """Yields a function that waits until the process answers."""
+    with log.open("w") as output:
+        process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True, **options)
+
+    def wait():
+        while process.poll() is None:
+            with suppress(OSError):
+                return ask(port, probe)
+            time.sleep(0.2)
+        sys.exit(log.read_text()[-3000:])
+
+    try:
+        yield wait
+    finally:
+        process.terminate()
+        process.wait()
+        with suppress(OSError):
+            os.killpg(process.pid, signal.SIGKILL)
