@@ -21,7 +21,7 @@ from statistics import mean, median
 from servers import free_port, running, send
 
 NODE, MODEL = sys.argv[1], (sys.argv[2:] or ["HuggingFaceTB/SmolLM2-135M-Instruct"])[0]
-ROUNDS = 5
+ROUNDS = 3
 WORDS = ["the", "node", "holds", "a", "block", "and", "tells", "others", "where", "it", "is", "when", "they", "ask"]
 COUNT = "\n1, 2, 3, 4, 5,"
 

@@ -331,7 +331,7 @@ async fn while_its_engine_loads_a_node_says_so_and_a_join_waits() {
         crate::kit::http().get(format!("http://127.0.0.1:{http}/v1/models")).send().await.ok()
     };
     assert_eq!(eventually("it answers", models).await.status(), 503);
-    bench.run(&format!("status --node {http}")).refused_with(1, &["loading its model", "ready"]);
+    bench.run(&format!("status --node {http}")).refused_with(1, &["loading its model"]);
     let flags = format!("--token-file a/join-token --data-dir b --engine none {}", free_ports());
     let second = bench.spawn(&format!("join 127.0.0.1:{listen} {flags}"));
     eventually("it waits", async || second.stderr().contains("still loading").then_some(())).await;

@@ -114,7 +114,7 @@ fn a_failed_copy_is_made_again_later() {
 #[test]
 fn a_long_prompt_reaches_dram_whichever_of_its_many_pending_exports_fails() {
     for failing in [0, 70, 198] {
-        let mut world = World::new(Setup { slots: 256, dram: 256, ..Setup::default() });
+        let mut world = World::new(Setup { slots: 256, dram: 256, batch: 8, ..Setup::default() });
         let tokens = prompt(1, 200 * 16);
         let grant = start(&mut world, &tokens, 100);
         (0..200).for_each(|_| assert!(world.compute(grant.lease, false)));

@@ -92,10 +92,19 @@ fn frequencies() {
 }
 
 #[test]
+fn the_context_of_mistral_ends_at_its_sliding_window() {
+    let context = |window| {
+        let change = json!({"architectures": ["MistralForCausalLM"], "sliding_window": window});
+        read(&with(llama(), change)).unwrap().max_position
+    };
+    assert_eq!([Some(4096), None].map(context), [4096, 131_072]);
+}
+
+#[test]
 fn other_models_are_named() {
-    let mistral = with(llama(), json!({"architectures": ["MistralForCausalLM"]}));
-    let message = read(&mistral).unwrap_err().to_string();
-    for part in ["architectures", "MistralForCausalLM", "LlamaForCausalLM", "Qwen3ForCausalLM"] {
+    let gemma = with(llama(), json!({"architectures": ["GemmaForCausalLM"]}));
+    let message = read(&gemma).unwrap_err().to_string();
+    for part in ["architectures", "GemmaForCausalLM", "LlamaForCausalLM", "Qwen3ForCausalLM"] {
         assert!(message.contains(part), "{message}");
     }
     for change in [
