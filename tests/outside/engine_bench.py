@@ -125,8 +125,11 @@ def fairness(port, name, long, short):
         calm = [next(answer) for _ in range(100)]
         prefill = pool.submit(ttft, port, long())
         beside = until(prefill, lambda: next(answer))
+        # The answer's steps grow with its context, so it is timed alone both before and after.
+        after = [next(answer) for _ in range(100)]
         answer.close()
-        compare("ITL", *([b - a for a, b in pairwise(times)] for times in (calm, beside)), prefill.result())
+        calm, beside, after = ([b - a for a, b in pairwise(times)] for times in (calm, beside, after))
+        compare("ITL", calm + after, beside, prefill.result())
 
 
 def compare(what, calm, beside, prefill):

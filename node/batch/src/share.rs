@@ -4,6 +4,8 @@
 //!   of a prompt. Chunks therefore shrink as the context grows, and a new job never waits long.
 //! - Higher priority goes first, then the prompt with the least work left. A step that completes a
 //!   prompt takes on only others that it completes too.
+//! - Once a short prompt has had to wait for a long one, more may follow: for a while, steps of long
+//!   prompts take at most twice as long as its own. With a high fixed cost per step that slows them.
 //! - The oldest prompt is passed over for at most [`OVERTAKE_STEPS`] full steps in a row.
 //! - While answers are running, a prompt that needs several steps gets only so much time that they
 //!   take [`PACE`] times as long as without it.
@@ -15,7 +17,9 @@ use crate::Costs;
 use std::cmp::Reverse;
 
 const OVERTAKE_STEPS: f64 = 4.0;
-const PACE: f64 = 1.8;
+const PACE: f64 = 1.6;
+/// Steps that stay short after a short prompt.
+const SHORT_STEPS: u32 = 32;
 /// A chunk beside running answers takes at least so many times the fixed cost of a step.
 const FIXED_COSTS: f64 = 4.0;
 /// After a stall, prompts pay back at most so many full steps.
@@ -48,6 +52,8 @@ pub(crate) struct Shares {
     spent: f64,
     /// Work given to other prompts since the oldest had some, in tokens at the start of a prompt.
     overtaken: f64,
+    /// The most work of a long prompt's chunk, and for how many more steps.
+    short: (f64, u32),
     /// What the running step is.
     step: Kind,
 }
@@ -62,7 +68,7 @@ enum Kind {
 
 impl Shares {
     pub(crate) fn new(chunk: usize) -> Self {
-        Self { chunk, spent: 0.0, overtaken: 0.0, step: Kind::Other }
+        Self { chunk, spent: 0.0, overtaken: 0.0, short: (0.0, 0), step: Kind::Other }
     }
 
     /// Milliseconds of a full step.
@@ -98,6 +104,11 @@ impl Shares {
                 break;
             }
             self.step = Kind::Other;
+            if whole && dealt.is_empty() && Some(prompt.number) != oldest && costs.token > 0.0 {
+                self.short = (costs.step / costs.token + 2.0 * tokens as f64 * weight, SHORT_STEPS);
+            } else if let (false, (most, steps @ 1..)) = (whole, self.short) {
+                (tokens, self.short) = (tokens.min(fitting(most)), (most, steps - 1));
+            }
             if !whole && decoding && Some(prompt.number) != overdue {
                 let Some(allowed) = self.allowance(weight, costs) else {
                     self.step = Kind::Decode;

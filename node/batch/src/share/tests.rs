@@ -83,7 +83,7 @@ proptest! {
             steps.push(bench.step().0);
         }
         let slower = steps.iter().sum::<f64>() / steps.len() as f64 / bench.costs.decode;
-        prop_assert!((1.7..2.0).contains(&slower), "{}", slower);
+        prop_assert!((1.5..1.8).contains(&slower), "{}", slower);
     }
 
     #[test]
@@ -115,4 +115,15 @@ fn priority_goes_before_length() {
     let mut bench = Bench::new(false, false);
     let (_low, high) = (bench.add(0, 10), bench.add(1, 100));
     assert_eq!(bench.step().1, [high]);
+}
+
+#[test]
+fn steps_are_short_while_short_prompts_come_and_full_again_afterwards() {
+    let mut bench = Bench::new(true, false);
+    bench.add(0, 1_000_000);
+    let full = bench.step().0;
+    bench.add(0, 20);
+    let short = bench.step().0;
+    assert!((0..SHORT_STEPS).all(|_| bench.step().0 <= 2.0 * short));
+    assert!(bench.step().0 > 0.99 * full);
 }
