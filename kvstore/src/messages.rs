@@ -61,6 +61,8 @@ pub enum In {
     /// A request asks for slots; answered by one [`Out::Granted`] or [`Out::Refused`], at once unless
     /// another request is about to compute what it needs.
     Prepare(Box<Prepare>),
+    /// A request that has no slots yet wants the blocks of its one source in DRAM. Not answered.
+    Pull(Box<Prepare>),
     /// The engine has taken the sequence of this lease. Operations for the sequence are held back
     /// until now, so that none reaches the engine before the sequence does.
     Submitted(LeaseId),

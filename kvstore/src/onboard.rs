@@ -59,6 +59,20 @@ struct Draft {
     wanted: Vec<Wanted>,
 }
 
+/// The fetches of one request.
+#[derive(Default)]
+struct Fetching {
+    ops: Vec<FetchOp>,
+    draft: Option<Draft>,
+}
+
+/// For whom blocks are fetched.
+struct Asker<'a> {
+    prepare: &'a Prepare,
+    cause: Cause,
+    wishes: Wishes,
+}
+
 impl Store {
     /// Answers a request for slots.
     pub(crate) fn grant_or_refuse(&mut self, now: Time, prepare: &Prepare, out: &mut Vec<Out>) {
@@ -178,14 +192,12 @@ impl Store {
         out: &mut Vec<Out>,
     ) -> (Vec<Arriving>, Vec<FetchOp>) {
         let id = prepare.lease;
-        let (mut arriving, mut fetches, mut draft) = (Vec::new(), Vec::new(), None);
+        let (mut arriving, mut fetching) = (Vec::new(), Fetching::default());
+        let asker = self.asker(now, prepare, Cause::Lease(id));
         let mut read_until = None;
-        let Some(state) = self.engines.get(&prepare.engine) else {
-            return (arriving, fetches);
+        let Some(state) = self.engines.get(&prepare.engine).filter(|state| state.uses_dram) else {
+            return (arriving, Vec::new());
         };
-        if !state.uses_dram {
-            return (arriving, fetches);
-        }
         let keys: Vec<BlockKey> = shape.names.iter().map(|name| state.key(*name)).collect();
         for (index, key) in keys.iter().enumerate().take(shape.usable).skip(ready) {
             let parent = index.checked_sub(1).and_then(|i| keys.get(i)).copied();
@@ -193,8 +205,7 @@ impl Store {
             let index = u32::try_from(index).unwrap_or(u32::MAX);
             let mut found = self.bring(now, id, index, key, out);
             if found.is_none() {
-                let asked =
-                    self.ask(now, prepare, index, (*key, parent), &mut draft, &mut fetches, out);
+                let asked = self.ask(now, &asker, index, (*key, parent), &mut fetching, out);
                 let coming = asked.or_else(|| {
                     let until = read_until
                         .get_or_insert_with(|| self.read_deadline(now, prepare.engine, rest));
@@ -215,8 +226,32 @@ impl Store {
                 block.fill = Fill::Arriving(from);
             }
         }
-        self.send_draft(draft, &mut fetches);
-        (arriving, fetches)
+        self.send_draft(&mut fetching);
+        (arriving, fetching.ops)
+    }
+
+    /// Fetches what DRAM lacks of a prompt, as far as its source reaches and there is room.
+    pub(crate) fn pull(&mut self, now: Time, prepare: &Prepare, out: &mut Vec<Out>) {
+        let Some(state) = self.engines.get(&prepare.engine).filter(|state| state.uses_dram) else {
+            return;
+        };
+        let Ok(shape) = Shape::of(prepare, state, 0) else { return };
+        let keys: Vec<BlockKey> = shape.names.iter().map(|name| state.key(*name)).collect();
+        let asker = self.asker(now, prepare, Cause::Prefetch);
+        let (mut fetching, mut parent) = (Fetching::default(), None);
+        for (index, key) in (0..).zip(keys) {
+            let here = self.dram.find(&key).is_some() || self.inbound.contains(&key);
+            if !here && self.ask(now, &asker, index, (key, parent), &mut fetching, out).is_none() {
+                break;
+            }
+            parent = Some(key);
+        }
+        self.send_draft(&mut fetching);
+        out.extend(fetching.ops.into_iter().map(Out::Fetch));
+    }
+
+    fn asker<'a>(&self, now: Time, prepare: &'a Prepare, cause: Cause) -> Asker<'a> {
+        Asker { prepare, cause, wishes: Wishes::read(prepare, now, &self.limits).0 }
     }
 
     /// A block that is in DRAM or on its way into it.
@@ -249,15 +284,13 @@ impl Store {
     }
 
     /// Adds a block to the fetch from the peer that has it; `None` when none has, or without room.
-    #[allow(clippy::too_many_arguments)] // one call; a struct would only rename them
     fn ask(
         &mut self,
         now: Time,
-        prepare: &Prepare,
+        Asker { prepare, cause, wishes }: &Asker<'_>,
         index: u32,
         (key, parent): (BlockKey, Option<BlockKey>),
-        draft: &mut Option<Draft>,
-        fetches: &mut Vec<FetchOp>,
+        fetching: &mut Fetching,
         out: &mut Vec<Out>,
     ) -> Option<()> {
         let state = self.engines.get(&prepare.engine)?;
@@ -266,20 +299,18 @@ impl Store {
         let start = index.saturating_mul(state.block_tokens());
         let tokens = start.saturating_add(state.block_tokens());
         let full = |d: &Draft| d.source != source || d.wanted.len() >= BLOCKS_MAX;
-        if draft.as_ref().is_none_or(full) {
-            self.send_draft(draft.take(), fetches);
+        if fetching.draft.as_ref().is_none_or(full) {
+            self.send_draft(fetching);
             let Source { node, deadline, .. } = prepare.sources.get(source)?;
             let deadline = now + (*deadline).min(self.limits.fetch);
             let (op, blocks) = (self.ops.next(), Vec::new());
             let op = FetchOp { op, from: *node, blocks, block_bytes, deadline };
-            *draft = Some(Draft { source, op, wanted: Vec::new() });
+            fetching.draft = Some(Draft { source, op, wanted: Vec::new() });
         }
-        let draft = draft.as_mut()?;
-        let lease = self.leases.get(&prepare.lease)?;
-        let stamp = lease.wishes.stamp(start, tokens, now, &self.limits);
+        let draft = fetching.draft.as_mut()?;
+        let stamp = wishes.stamp(start, tokens, now, &self.limits);
         let (from, deadline, op) = (From::Peer(draft.op.from), draft.op.deadline, draft.op.op);
-        let cause = Cause::Lease(prepare.lease);
-        let arrival = Arrival { key, parent, tokens, cause, from, deadline, stamp, op };
+        let arrival = Arrival { key, parent, tokens, cause: *cause, from, deadline, stamp, op };
         let slot = self.expect(arrival, out)?;
         draft.op.blocks.push((key, slot));
         draft.wanted.push(Wanted { key, to: slot.slot, decided: false });
@@ -301,13 +332,14 @@ impl Store {
         prepare.sources.iter().position(covers)
     }
 
-    fn send_draft(&mut self, draft: Option<Draft>, fetches: &mut Vec<FetchOp>) {
+    fn send_draft(&mut self, fetching: &mut Fetching) {
+        let draft = fetching.draft.take();
         let Some(Draft { op, wanted, .. }) = draft.filter(|draft| !draft.wanted.is_empty()) else {
             return;
         };
         self.counters.fetch_asked += wanted.len() as u64;
         self.ops.fetch(op.op, Fetch { blocks: wanted, cancelled: false });
-        fetches.push(op);
+        fetching.ops.push(op);
     }
 
     /// One block of a fetch is decided.

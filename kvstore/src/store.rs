@@ -217,6 +217,7 @@ impl Machine for Store {
         self.disturb(outbox);
         match input {
             In::Prepare(prepare) => self.prepare(now, prepare, outbox),
+            In::Pull(prepare) => self.pull(now, &prepare, outbox),
             In::Submitted(lease) => self.submitted(lease, outbox),
             In::Engine(engine, event) => self.engine_event(now, engine, event, outbox),
             In::EngineUp(engine) => self.engine_up(engine),

@@ -42,7 +42,7 @@ impl Stores {
             |id: StorageId| find(&|store| store.engines.values().any(|state| state.storage == id));
         let keys = |keys: &[BlockKey]| keys.first().map_or(0, |key| storage(key.storage));
         Some(match input {
-            In::Prepare(prepare) => engine(&prepare.engine),
+            In::Prepare(prepare) | In::Pull(prepare) => engine(&prepare.engine),
             In::Engine(id, _) | In::EngineUp(id) => engine(id),
             In::Submitted(id) | In::Released(id) => {
                 find(&|store| store.leases.contains_key(id) || store.flights.contains(id))

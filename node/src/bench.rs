@@ -48,12 +48,7 @@ pub(crate) async fn frontend(args: &BenchFrontend) -> Result<(), Fault> {
 /// Runs the arms and prints the report.
 pub(crate) async fn agents(args: &BenchAgents) -> Result<(), Fault> {
     for policy in &args.policy {
-        policy.parse::<router::Policy>().map_err(|error| {
-            Fault::usage(
-                error.to_string(),
-                "list policies separated by commas, for example --policy round-robin,kv",
-            )
-        })?;
+        crate::config::Spec::parse(policy)?;
     }
     let options = BenchOptions {
         sessions: args.sessions.clone(),

@@ -31,7 +31,7 @@ pub(crate) fn fault(error: &clap::Error) -> Option<Fault> {
     Some(Fault::usage(message, help.lines().next().unwrap_or_default()))
 }
 
-fn path() -> impl TypedValueParser<Value = PathBuf> {
+pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(|path| files::expand(&path))
 }
 
@@ -167,8 +167,8 @@ pub(crate) struct NodeArgs {
     /// Site of this node.
     #[arg(long, env = "DYNAMO_SITE", value_name = "NAME")]
     pub(crate) site: Option<String>,
-    /// Placement policy: kv, round-robin, random, power-of-two, least-loaded or session
-    /// [default: kv].
+    /// Placement policy: kv, round-robin, random, power-of-two, least-loaded, session, dynamo or
+    /// python:module.Class [default: kv].
     #[arg(long, env = "DYNAMO_POLICY", value_name = "NAME")]
     pub(crate) policy: Option<String>,
     /// Log format on stderr: text or json.
@@ -291,6 +291,8 @@ pub(crate) struct WhyMissArgs {
 pub(crate) enum BenchCommand {
     /// Agents (lead, sub-agents, tools, pauses) on fresh nodes, per policy and load.
     Agents(BenchAgents),
+    /// A trace or generated agents, on a simulated cluster or on running nodes, per policy and load.
+    Replay(Box<crate::replay::Replay>),
     /// The NVMe tier beside fio and RocksDB BlobDB, in turns on one file system.
     Store(BenchStore),
     /// What a request costs: CPU time and latency, local and with a hop, short and in long sessions.

@@ -24,6 +24,22 @@ fn read_key(file: &Path) -> Result<zeroize::Zeroizing<String>, Fault> {
     }
 }
 
+/// A client for nodes, which sends the key in this file with every request.
+pub(crate) fn http(key_file: Option<&Path>) -> Result<reqwest::Client, Fault> {
+    let mut headers = reqwest::header::HeaderMap::new();
+    if let Some(file) = key_file {
+        let bearer = zeroize::Zeroizing::new(format!("Bearer {}", read_key(file)?.as_str()));
+        let mut value = reqwest::header::HeaderValue::from_str(&bearer)
+            .map_err(|error| Fault::new(error, "check the key file"))?;
+        value.set_sensitive(true);
+        headers.insert(reqwest::header::AUTHORIZATION, value);
+    }
+    load::client::plain_http()
+        .default_headers(headers)
+        .build()
+        .map_err(|error| Fault::new(error, CHECK_NODE))
+}
+
 async fn call(args: &ClientArgs, path: &str, body: Option<Value>) -> Result<Value, Fault> {
     send(args, if body.is_some() { Method::POST } else { Method::GET }, path, body).await
 }
@@ -37,16 +53,10 @@ async fn send(
     let url = address::http_url(&args.node, path)
         .map_err(|why| Fault::new(format!("--node is not an address: {why}"), CHECK_NODE))?;
     let node = url.origin().ascii_serialization();
-    let client = load::client::plain_http()
-        .timeout(Duration::from_secs(10))
-        .build()
-        .map_err(|error| Fault::new(error, CHECK_NODE))?;
-    let mut request = client.request(method, url);
+    let client = http(args.admin_key_file.as_deref())?;
+    let mut request = client.request(method, url).timeout(Duration::from_secs(10));
     if let Some(body) = &body {
         request = request.json(body);
-    }
-    if let Some(file) = &args.admin_key_file {
-        request = request.bearer_auth(read_key(file)?.as_str());
     }
     let silent = |error: reqwest::Error| {
         let mut cause: &dyn std::error::Error = &error;

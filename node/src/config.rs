@@ -4,12 +4,14 @@ mod check;
 mod engine;
 mod mock;
 mod nvme;
+mod placement;
 mod server;
 mod sockets;
 
 pub(crate) use engine::{EngineConfig, Kind, MODELS_MAX};
 pub(crate) use mock::MockSettings;
 pub(crate) use nvme::{NvmeSettings, NvmeSize};
+pub(crate) use placement::{PlacementConfig, Spec};
 
 use crate::address::{CLUSTER_PORT, HTTP_PORT};
 use crate::cli::NodeArgs;
@@ -44,6 +46,10 @@ pub(crate) struct NodeConfig {
     pub(crate) data_dir: PathBuf,
     /// Site name.
     pub(crate) site: String,
+    /// What requests can require or prefer.
+    pub(crate) labels: Vec<String>,
+    /// Labels that keep away requests that do not name them.
+    pub(crate) taints: Vec<String>,
     /// Seconds that a node which is told to stop waits for its requests.
     pub(crate) drain_s: u32,
 }
@@ -116,18 +122,6 @@ pub(crate) struct GossipConfig {
     pub(crate) batch_ms: u64,
 }
 
-/// `[placement]`
-#[derive(Deserialize, Debug, Clone)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct PlacementConfig {
-    /// Policy.
-    pub(crate) policy: String,
-    /// Take this bandwidth between nodes instead of the measured one; 0 measures.
-    pub(crate) assume_bandwidth_mb_s: f64,
-    /// Take this prefill rate instead of the measured one; 0 measures.
-    pub(crate) assume_prefill_tokens_s: f64,
-}
-
 /// `[dram]`
 #[derive(Deserialize, Debug, Clone)]
 #[serde(deny_unknown_fields, default)]
@@ -158,7 +152,8 @@ pub(crate) struct LogConfig {
 
 impl Default for NodeConfig {
     fn default() -> Self {
-        Self { data_dir: default_data_dir(), site: "default".into(), drain_s: 20 }
+        let (labels, taints) = Default::default();
+        Self { data_dir: default_data_dir(), site: "default".into(), labels, taints, drain_s: 20 }
     }
 }
 
@@ -196,12 +191,6 @@ impl Default for GossipConfig {
             level_after_s: 600,
             batch_ms: 50,
         }
-    }
-}
-
-impl Default for PlacementConfig {
-    fn default() -> Self {
-        Self { policy: "kv".into(), assume_bandwidth_mb_s: 0.0, assume_prefill_tokens_s: 0.0 }
     }
 }
 

@@ -32,7 +32,9 @@ mod metrics;
 mod models;
 mod node;
 mod print;
+mod python;
 mod queue;
+mod replay;
 mod reread;
 mod rim;
 mod run;
@@ -108,6 +110,7 @@ async fn run(command: Command) -> Result<(), Fault> {
         }
         Command::WhyMiss(args) => client::why_miss(args).await,
         Command::Bench { command: BenchCommand::Agents(args) } => bench::agents(&args).await,
+        Command::Bench { command: BenchCommand::Replay(args) } => replay::run(*args).await,
         Command::Bench { command: BenchCommand::Store(args) } => bench::store(args).await,
         Command::Bench { command: BenchCommand::Frontend(args) } => bench::frontend(&args).await,
         Command::Bench { command: BenchCommand::Echo } => http::echo().await,

@@ -147,6 +147,13 @@ fn engines(registry: &mut Registry, engines: &Engines) {
     gauge(registry, "queue_requests", "Requests waiting for an engine on this node", waiting);
     let tokens = queues.iter().map(|queue| queue.waiting_tokens).sum();
     gauge(registry, "queue_tokens", "Uncached prompt tokens of waiting requests", tokens);
+    let preempted = queues.iter().map(|queue| queue.preempted).sum();
+    counter(
+        registry,
+        "preemptions",
+        "Attempts that gave their KV slots to a higher priority",
+        preempted,
+    );
     let running = queues.iter().map(|queue| queue.running).sum();
     gauge(registry, "running_requests", "Requests that hold a batch slot on this node", running);
     gauge(registry, "engines_up", "Engines of this node that are up", queues.len() as u64);
@@ -327,6 +334,13 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
 pub(crate) async fn render(node: &Arc<Node>) -> String {
     let mut registry = Registry::with_prefix(PREFIX);
     requests(&mut registry, &node.tally);
+    let fallbacks = node.python.as_ref().map_or(0, crate::python::Policy::fallbacks);
+    counter(
+        &mut registry,
+        "policy_fallbacks",
+        "Requests that the Python policy did not place in time",
+        fallbacks,
+    );
     members(&mut registry, node);
     paths(&mut registry, &node.transfer.paths());
     engines(&mut registry, &node.engines);

@@ -28,8 +28,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wiring::Input;
-use wiring::request::Context;
-use wiring::request::ask::Route;
+use wiring::request::{Context, Route};
 use zeroize::Zeroizing;
 
 /// Which members this node cannot reach.
@@ -51,6 +50,8 @@ pub(crate) struct Node {
     pub(crate) roster: Roster,
     /// What requests are placed by.
     pub(crate) requests: Arc<Context>,
+    /// The policy, if it is written in Python.
+    pub(crate) python: Option<crate::python::Policy>,
     /// The DRAM pool of each storage namespace.
     pub(crate) dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
     pub(crate) engines: Arc<Engines>,
@@ -130,14 +131,8 @@ impl Node {
     }
 
     /// Where a prompt for the model with this namespace may run.
-    pub(crate) fn route(
-        &self,
-        namespace: &RoutingNamespace,
-        prompt: &Prompt,
-        only: Option<NodeId>,
-    ) -> Route {
-        let key = self.key_within(namespace, &prompt.tenant, prompt.salt.as_ref());
-        Route { routing: namespace.id(), key, only }
+    pub(crate) fn route(&self, namespace: &RoutingNamespace, prompt: &Prompt) -> Route {
+        Route::new(namespace.id(), self.key_within(namespace, &prompt.tenant, prompt.salt.as_ref()))
     }
 
     /// The key of prefix names in a namespace for a tenant.

@@ -3,13 +3,11 @@
 use crate::clock::Clock;
 use protocol::id::RequestId;
 use protocol::machine::Machine;
-use protocol::prompt::Refusal;
-use router::admission::{self, Arrival, In, Out};
+use router::admission::{self, Arrival, In};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::oneshot;
-
-type Turn = Result<(), Refusal>;
+use tokio::sync::mpsc;
+use wiring::request::run;
 
 /// The queue in front of an engine. The machine has no timers and its steps are short, so it runs
 /// under a lock in its callers' tasks.
@@ -19,7 +17,8 @@ pub(crate) struct Queue(Arc<Mutex<State>>);
 struct State {
     machine: admission::Queue,
     clock: Clock,
-    waiting: BTreeMap<RequestId, oneshot::Sender<Turn>>,
+    /// Each has at most one admission and one preemption unread.
+    attempts: BTreeMap<RequestId, mpsc::UnboundedSender<run::In>>,
 }
 
 impl State {
@@ -27,12 +26,9 @@ impl State {
         let mut out = Vec::new();
         self.machine.handle(self.clock.now(), input, &mut out);
         for effect in out {
-            let (id, turn) = match effect {
-                Out::Admit(id) => (id, Ok(())),
-                Out::Refuse(id, refusal) => (id, Err(refusal)),
-            };
+            let (id, input) = run::In::from_queue(effect);
             // A caller that went away drops its ticket, which tells the machine.
-            self.waiting.remove(&id).map(|caller| caller.send(turn));
+            self.attempts.get(&id).map(|attempt| attempt.send(input));
         }
     }
 }
@@ -43,33 +39,33 @@ pub(crate) struct Ticket(Queue, RequestId);
 impl Drop for Ticket {
     fn drop(&mut self) {
         let mut state = self.0.lock();
-        state.waiting.remove(&self.1);
+        state.attempts.remove(&self.1);
         state.handle(In::Cancel(self.1));
     }
 }
 
 impl Queue {
     pub(crate) fn new(config: admission::Config, clock: Clock) -> Self {
-        let (machine, waiting) = (admission::Queue::new(config), BTreeMap::new());
-        Self(Arc::new(Mutex::new(State { machine, clock, waiting })))
+        let (machine, attempts) = (admission::Queue::new(config), BTreeMap::new());
+        Self(Arc::new(Mutex::new(State { machine, clock, attempts })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a place; the receiver tells when it is its turn.
-    pub(crate) fn enter(&self, arrival: Arrival) -> (Ticket, oneshot::Receiver<Turn>) {
-        let (caller, turn) = oneshot::channel();
+    /// Takes a place; the receiver tells what the queue decides.
+    pub(crate) fn enter(&self, arrival: Arrival) -> (Ticket, mpsc::UnboundedReceiver<run::In>) {
+        let (caller, turn) = mpsc::unbounded_channel();
         let mut state = self.lock();
-        state.waiting.insert(arrival.id, caller);
+        state.attempts.insert(arrival.id, caller);
         state.handle(In::Arrive(arrival));
         (Ticket(self.clone(), arrival.id), turn)
     }
 
-    /// An admitted request has its first token.
-    pub(crate) fn started(&self, id: RequestId) {
-        self.lock().handle(In::Started(id));
+    /// An admitted request has come further.
+    pub(crate) fn tell(&self, input: In) {
+        self.lock().handle(input);
     }
 
     /// What runs and what waits.

@@ -41,7 +41,6 @@ impl Drop for Guard {
 /// What an attempt waits for.
 enum Awaited {
     Nothing,
-    Turn(oneshot::Receiver<Result<(), Refusal>>),
     Lease(oneshot::Receiver<Result<Grant, Refusal>>),
     Items(mpsc::Receiver<StreamItem>),
 }
@@ -53,6 +52,8 @@ pub(crate) struct Running {
     run: Run,
     arrived: Instant,
     ticket: Option<Ticket>,
+    /// From the admission queue.
+    decisions: Option<mpsc::UnboundedReceiver<In>>,
     awaited: Awaited,
     out: Vec<Out>,
     answer: Option<ServeAnswer>,
@@ -83,8 +84,17 @@ impl Running {
         let mut out = Vec::new();
         let run = Run::start(node.requests.clone(), request, engine, node.clock.now(), &mut out)?;
         let (node, arrived, awaited) = (node.clone(), Instant::now(), Awaited::Nothing);
-        let mut running =
-            Self { node, life, run, arrived, ticket: None, awaited, out, answer: None };
+        let mut running = Self {
+            node,
+            life,
+            run,
+            arrived,
+            ticket: None,
+            decisions: None,
+            awaited,
+            out,
+            answer: None,
+        };
         running.perform();
         Ok(running)
     }
@@ -95,12 +105,10 @@ impl Running {
             let pause = self.run.deadline().map(|until| self.node.clock.until(until));
             let input = tokio::select! {
                 biased;
+                Some(input) = async { self.decisions.as_mut()?.recv().await } => Some(input),
                 input = self.awaited.next(pause) => input,
                 why = self.life.ended() => Some(why.map_or(In::Stop, In::EngineDied)),
             };
-            if let Some(In::Item(StreamItem::Started(_))) = input {
-                self.life.queue.started(self.run.ticket());
-            }
             let now = self.node.clock.now();
             match input {
                 Some(input) => self.run.handle(now, input, &mut self.out),
@@ -126,9 +134,10 @@ impl Running {
         for effect in effects.drain(..) {
             match effect {
                 Out::Enqueue(arrival) => {
-                    let (ticket, turn) = self.life.queue.enter(arrival);
-                    (self.ticket, self.awaited) = (Some(ticket), Awaited::Turn(turn));
+                    let (ticket, decisions) = self.life.queue.enter(arrival);
+                    (self.ticket, self.decisions) = (Some(ticket), Some(decisions));
                 }
+                Out::Queue(input) => self.life.queue.tell(input),
                 Out::Leave(_) => self.ticket = None,
                 Out::Lease(prepare) => {
                     self.awaited = Awaited::Lease(self.node.board.lease(prepare));
@@ -193,7 +202,6 @@ impl Awaited {
                 tokio::time::sleep(pause.unwrap_or(Duration::MAX)).await;
                 return None;
             }
-            Self::Turn(turn) => In::Admitted(turn.await.unwrap_or(Err(Refusal::Gone))),
             Self::Lease(lease) => In::Leased(lease.await.unwrap_or(Err(Refusal::Gone))),
             Self::Items(items) => {
                 let dropped = || In::EngineDied("it dropped the request".into());

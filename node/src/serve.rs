@@ -10,13 +10,15 @@ use protocol::id::RequestId;
 use protocol::machine::Machine;
 use protocol::prompt::{Prompt, Refusal, StreamItem};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
+use router::external::Outcome;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::Sleep;
-use wiring::request::Ask;
+use wiring::Input;
 use wiring::request::ask::{In, Out};
+use wiring::request::{Ask, Route};
 
 /// Serves a prompt somewhere in the cluster. Dropping the future or its receiver cancels.
 pub(crate) async fn serve(node: Arc<Node>, prompt: Prompt, want: Want) -> Result<Served, Refusal> {
@@ -25,10 +27,25 @@ pub(crate) async fn serve(node: Arc<Node>, prompt: Prompt, want: Want) -> Result
     served
 }
 
-async fn begin(node: &Arc<Node>, prompt: Prompt, want: Want) -> Result<Served, Refusal> {
+/// Where a client's prompt may run, and where the Python policy wants it.
+pub(crate) async fn route(node: &Node, prompt: &Prompt, want: Want) -> Result<Route, Refusal> {
     let no_target = || Refusal::NoTarget { model: prompt.model.clone() };
     let (namespace, _) = node.catalog.routing(&prompt.model).ok_or_else(no_target)?;
-    let route = node.route(&namespace, &prompt, want.target);
+    let needs = node.config.placement.needs(want.class.as_deref(), want.needs);
+    let needs = needs.map_err(Refusal::Unsupported)?;
+    let mut route = Route { only: want.target, needs, ..node.route(&namespace, prompt) };
+    if let Some(policy) = node.python.as_ref().filter(|_| route.only.is_none()) {
+        let now = node.clock.now();
+        let question = node.requests.price(prompt, &route, &[], now).question(prompt, now);
+        if let Some(question) = question {
+            route.chosen = policy.choose(&question).await;
+        }
+    }
+    Ok(route)
+}
+
+async fn begin(node: &Arc<Node>, prompt: Prompt, want: Want) -> Result<Served, Refusal> {
+    let route = route(node, &prompt, want).await?;
     let (id, needed, mut out) = (prompt.id, prompt.controls.version(), Vec::new());
     let ask = Ask::start(node.requests.clone(), prompt, route, node.clock.now(), &mut out);
     let mut asking = Asking::new(node, id, ask, out);
@@ -46,6 +63,9 @@ async fn begin(node: &Arc<Node>, prompt: Prompt, want: Want) -> Result<Served, R
         let item = |answer| {
             let ServeAnswer::Item(item) = answer else { return None };
             counted.tally.item(&item);
+            if let (Some(policy), StreamItem::Finished(finish)) = (&counted.python, &item) {
+                policy.observe(&Outcome::new(id, finish, counted.clock.now()));
+            }
             Some(item)
         };
         asking.relay::<StreamItem>(&sink, item).await;
@@ -64,11 +84,8 @@ pub(crate) async fn on_behalf(
         let _ = answers.send(ServeAnswer::Refused(Refusal::Gone)).await;
         return;
     };
-    let route = node.route(
-        node.namespace_on(life.engine.spec(), &request.prompt.model),
-        &request.prompt,
-        None,
-    );
+    let namespace = node.namespace_on(life.engine.spec(), &request.prompt.model);
+    let route = node.route(namespace, &request.prompt);
     drop(life);
     let _open = node.drain.request();
     let (id, mut out) = (request.prompt.id, Vec::new());
@@ -120,6 +137,8 @@ struct Asking {
     ask: Ask,
     out: Vec<Out>,
     attempt: Attempt,
+    /// The one that computes its prompt on another node.
+    prefill: Attempt,
     /// The node of the last attempt, and how it was chosen.
     placed: (String, String),
     answers: VecDeque<ServeAnswer>,
@@ -135,6 +154,7 @@ impl Asking {
             ask,
             out,
             attempt: Attempt::None,
+            prefill: Attempt::None,
             placed: Default::default(),
             answers: VecDeque::new(),
             timer: Box::pin(tokio::time::sleep(wait)),
@@ -149,6 +169,7 @@ impl Asking {
             tokio::select! {
                 biased;
                 () = &mut self.timer => self.tick(),
+                answer = self.prefill.next() => self.handle(In::Prefill(answer)),
                 answer = self.attempt.next() => self.handle(answer.map_or(In::Lost, In::Answer)),
             }
         }
@@ -210,6 +231,15 @@ impl Asking {
                     self.attempt = Attempt::open(node, *attempt, self.ask.is_on_behalf());
                 }
                 Out::Close => self.attempt = Attempt::None,
+                Out::Prefill(attempt) => {
+                    self.prefill =
+                        attempt.map_or(Attempt::None, |it| Attempt::open(node, *it, false));
+                }
+                Out::Announce(placed) => node.board.send(Input::Gossip(gossip::In::Placed(placed))),
+                Out::Late(target) => tracing::warn!(
+                    peer = %target.node.short(),
+                    "a node answers much later than its reports imply, and gets fewer requests; check its load"
+                ),
                 Out::Answer(answer) => self.answers.push_back(answer),
                 Out::Setback(peer, cause) => {
                     Tally::count(&node.tally.replaced);

@@ -65,7 +65,7 @@ fn scenario(args: &SimArgs, given: Option<&Scenario>, seed: u64) -> Result<Scena
     Ok(scenario)
 }
 
-fn unfit(error: sim::ScenarioError) -> Fault {
+pub(crate) fn unfit(error: sim::ScenarioError) -> Fault {
     Fault::usage(error.to_string(), "correct the scenario file or the option that overrides it")
 }
 
@@ -75,17 +75,18 @@ fn read(path: &Path, most: u64) -> Result<Vec<u8>, Fault> {
     })
 }
 
-fn read_scenario(path: &Path) -> Result<Scenario, Fault> {
+pub(crate) fn read_scenario(path: &Path) -> Result<Scenario, Fault> {
     Scenario::parse(&String::from_utf8_lossy(&read(path, files::TEXT_MAX)?)).map_err(unfit)
 }
 
-fn read_trace(path: &Path) -> Result<Trace, Fault> {
+pub(crate) fn read_trace(path: &Path) -> Result<Trace, Fault> {
     let bytes = read(path, TRACE_MAX)?;
     let wrong = |error: sim::TraceError| {
         Fault::usage(
             error.to_string(),
             "a trace is JSON lines of requests (timestamp as a number of milliseconds, \
-             input_length, output_length, hash_ids) or of sessions (session, block_size, reqs)",
+             input_length, output_length, hash_ids) or of sessions (session, block_size, reqs), or CSV \
+             (TIMESTAMP, ContextTokens, GeneratedTokens)",
         )
     };
     let trace = Trace::parse(&String::from_utf8_lossy(&bytes)).map_err(wrong)?;
@@ -104,6 +105,10 @@ fn note_omissions(trace: &Trace, scenario: &Scenario, report: &mut Report) {
     for (name, count) in [("", fit.total), ("_left_out", left_out), ("_shortened", fit.shortened)] {
         report.figures.insert(format!("trace_requests{name}"), count as f64);
     }
+    warn_of_omissions(&fit, scenario);
+}
+
+pub(crate) fn warn_of_omissions(fit: &sim::TraceFit, scenario: &Scenario) {
     let late = format!(
         "left out: the run ends after {} s; use --seconds {}",
         scenario.seconds, fit.seconds_needed

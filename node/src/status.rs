@@ -84,6 +84,7 @@ fn member(view: &MemberView, paths: &[PathStats]) -> Value {
             let load = &engine.load;
             json!({
                 "name": format!("{}/{}", engine.kind, engine.engine.0),
+                "role": view.profile.engine(engine.engine).role,
                 "model": engine.model,
                 "load": {
                     "running": load.running,
@@ -105,6 +106,8 @@ fn member(view: &MemberView, paths: &[PathStats]) -> Value {
         "address": view.contact.cluster.first(),
         "wire": view.version,
         "site": view.contact.site,
+        "labels": view.profile.labels,
+        "taints": view.profile.taints,
         "incarnation": view.incarnation.counter,
         "path": to.map(path),
         "engines": engines,

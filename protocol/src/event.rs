@@ -4,6 +4,7 @@ use crate::block::{StorageId, Tier};
 use crate::card::BlobDigest;
 use crate::hash::PrefixHash;
 use crate::id::{EngineId, Incarnation, NodeId, Target};
+use crate::plan::Profile;
 use crate::sign::{Keypair, Signature};
 use crate::time::Span;
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,7 @@ pub enum Holder {
     Dram,
     /// The node's NVMe.
     Nvme,
-    /// Nobody yet: a prefill that will hold it is under way on this engine.
+    /// Part of wire version 5, but never sent.
     Computing(EngineId),
 }
 
@@ -102,7 +103,7 @@ pub enum EventRun {
         /// Which.
         holder: Holder,
     },
-    /// A prefill is under way that will store these (single-flight).
+    /// Part of wire version 5, but never sent.
     Computing {
         /// Form of the bytes.
         storage: StorageId,
@@ -137,18 +138,17 @@ pub struct SetDigest {
 
 impl SetDigest {
     fn term(origin: &NodeId, holder: Holder, storage: StorageId, prefix: PrefixHash) -> u128 {
-        let mut hasher = blake3::Hasher::new_keyed(&origin.0);
-        hasher.update(&match holder {
-            Holder::Engine(engine) => [0, engine.0.to_le_bytes()[0], engine.0.to_le_bytes()[1]],
-            Holder::Dram => [1, 0, 0],
-            Holder::Nvme => [2, 0, 0],
-            Holder::Computing(engine) => [3, engine.0.to_le_bytes()[0], engine.0.to_le_bytes()[1]],
-        });
-        hasher.update(&storage.0.to_le_bytes());
-        hasher.update(&prefix.0.to_le_bytes());
-        let mut short = [0u8; 16];
-        hasher.finalize_xof().fill(&mut short);
-        u128::from_le_bytes(short)
+        let (kind, engine) = match holder {
+            Holder::Engine(engine) => (0, engine.0),
+            Holder::Dram => (1, 0),
+            Holder::Nvme => (2, 0),
+            Holder::Computing(engine) => (3, engine.0),
+        };
+        let mut input = [kind; 27];
+        input[1..3].copy_from_slice(&engine.to_le_bytes());
+        input[3..11].copy_from_slice(&storage.0.to_le_bytes());
+        input[11..].copy_from_slice(&prefix.0.to_le_bytes());
+        crate::hash::first_half(blake3::keyed_hash(&origin.0, &input))
     }
 
     /// Digest of a set of one entry.
@@ -386,6 +386,8 @@ pub struct MemberView {
     pub version: Option<u16>,
     /// Where.
     pub contact: Contact,
+    /// Its labels and roles.
+    pub profile: Profile,
     /// Its last heartbeat's engines.
     pub engines: Vec<EngineReport>,
     /// Bytes it owes to others.

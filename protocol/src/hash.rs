@@ -126,14 +126,15 @@ impl RoutingKey {
         for (place, token) in body.chunks_exact_mut(4).zip(tokens) {
             place.copy_from_slice(&token.0.to_le_bytes());
         }
+        if extras.is_empty() {
+            return Some(PrefixHash(first_half(blake3::keyed_hash(&self.0, &input))));
+        }
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher.update(&input);
         for extra in extras {
             extra.feed(&mut hasher);
         }
-        let mut short = [0u8; 16];
-        hasher.finalize_xof().fill(&mut short);
-        Some(PrefixHash(u128::from_le_bytes(short)))
+        Some(PrefixHash(first_half(hasher.finalize())))
     }
 
     /// Stands for this key at an engine that hashes prefixes itself, without revealing it. Under
@@ -158,6 +159,10 @@ impl RoutingKey {
             names.push(name);
         }
     }
+}
+
+pub(crate) fn first_half(hash: blake3::Hash) -> u128 {
+    u128::from_le_bytes(hash.as_bytes().first_chunk().copied().unwrap_or_default())
 }
 
 /// What a client's own salt (`cache_salt`) comes to: only its digest is kept or sent.

@@ -1,11 +1,13 @@
 //! Where a request goes and what it is expected to cost.
 
-use crate::id::{NodeId, Target};
+use crate::hash::PrefixHash;
+use crate::id::{EngineId, NodeId, Target};
 use crate::time::Span;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
-/// Where a prompt is prefilled and decoded, and what is fetched for it. In the first version both
-/// targets are equal.
+/// Where an attempt runs, and what is fetched for it. Both targets are equal: a prefill on another
+/// engine is an attempt of its own.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
 pub struct Plan {
     /// Who prefills.
@@ -61,4 +63,117 @@ pub struct Placed {
     pub plan: Plan,
     /// How it was chosen, in words for people (`kv: lowest cost of 3`).
     pub outcome: String,
+}
+
+/// A placement, as its entry node tells the others of its site.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Announcement {
+    /// Where the prompt runs.
+    pub target: Target,
+    /// Its tokens that are not computed there.
+    pub cached: u32,
+    /// And those that are.
+    pub computed: u32,
+    /// Expected time until the prefill is done.
+    pub eta: Span,
+    /// Names of the index granules that end after the cached tokens.
+    pub hashes: Vec<PrefixHash>,
+}
+
+/// What an operator says of a node. It does not change while the node runs.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct Profile {
+    /// What requests can require or prefer, such as `rack=a`.
+    pub labels: Vec<String>,
+    /// Labels that also keep away all requests that do not name them.
+    pub taints: Vec<String>,
+    /// Its engines.
+    pub engines: Vec<EngineProfile>,
+}
+
+impl Profile {
+    /// Most labels, taints and engines of a node, each; also of a request.
+    pub const LIST_MAX: usize = 64;
+    /// Longest label in bytes.
+    pub const LABEL_MAX: usize = 256;
+
+    /// Whether it is within the limits.
+    pub fn fits(&self) -> bool {
+        self.labels.len().max(self.taints.len()).max(self.engines.len()) <= Self::LIST_MAX
+            && self.labels.iter().chain(&self.taints).all(|label| label.len() <= Self::LABEL_MAX)
+    }
+
+    /// One of its engines. Nodes of wire version 5 tell of none.
+    pub fn engine(&self, engine: EngineId) -> EngineProfile {
+        self.engines.iter().find(|it| it.engine == engine).copied().unwrap_or_default()
+    }
+}
+
+/// One engine of a [`Profile`].
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct EngineProfile {
+    /// Which.
+    pub engine: EngineId,
+    /// What it is for.
+    pub role: Role,
+    /// How many of its blocks the DRAM tier holds; 0 if they stay in the engine.
+    pub dram_blocks: u32,
+}
+
+/// What an engine is for. It does the other part too when no other engine can.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Whatever is cheapest there.
+    #[default]
+    Auto,
+    /// Prompts, whose blocks it hands to another engine.
+    Prefill,
+    /// Answers, and short prompts.
+    Decode,
+}
+
+/// What a request, or its SLO class, asks of its place. Only the entry node needs it.
+#[derive(Clone, PartialEq, Deserialize, Debug, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Needs {
+    /// Longest time to the first token, milliseconds.
+    pub ttft_ms: Option<f64>,
+    /// Longest time between two tokens, milliseconds.
+    pub itl_ms: Option<f64>,
+    /// Refuse the request if no engine is expected to meet these times.
+    pub refuse: bool,
+    /// Labels that its node must have.
+    pub require: Vec<String>,
+    /// Labels, each with the share by which it lowers a node's cost; a negative one raises it.
+    pub prefer: BTreeMap<String, f64>,
+}
+
+impl Needs {
+    /// What is wrong with them.
+    pub fn check(&self) -> Result<(), &'static str> {
+        let labels = || self.require.iter().chain(self.prefer.keys());
+        if self.ttft_ms.iter().chain(&self.itl_ms).any(|ms| !(ms.is_finite() && *ms > 0.0)) {
+            Err("a time must be above 0 milliseconds")
+        } else if self.prefer.values().any(|share| !(-1.0..=1.0).contains(share)) {
+            Err("the weight of a preferred label must be from -1 to 1")
+        } else if labels().count() > Profile::LIST_MAX
+            || labels().any(|label| label.len() > Profile::LABEL_MAX)
+        {
+            Err("at most 64 labels of 256 bytes each are allowed")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// These together with those of a class: the shorter times, and all labels.
+    pub fn with(mut self, class: &Self) -> Self {
+        let least = |a: Option<f64>, b| a.into_iter().chain(b).reduce(f64::min);
+        self.ttft_ms = least(self.ttft_ms, class.ttft_ms);
+        self.itl_ms = least(self.itl_ms, class.itl_ms);
+        self.refuse |= class.refuse;
+        self.require.extend_from_slice(&class.require);
+        self.prefer.extend(class.prefer.clone());
+        self
+    }
 }

@@ -1,1 +1,5 @@
-"""Lets vLLM share its KV blocks through dynamo-node. vLLM loads `dynamo_node.vllm.Connector`."""
+"""Python's side of dynamo-node.
+
+`policy` is for placement policies, and `learned` is one. `router` is the block index and the router as a library.
+vLLM loads `vllm.Connector`.
+"""

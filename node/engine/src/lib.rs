@@ -28,6 +28,7 @@ mod meter;
 mod mock_engine;
 mod outlet;
 mod pool;
+pub mod python;
 mod resident;
 mod sampler;
 mod worker;

@@ -6,7 +6,7 @@
 //! the token. Few at a time, and never waiting for each other: what comes too late is worth nothing.
 
 use crate::ask::{self, Ask};
-use crate::cluster::{Cluster, ServedModel, Want};
+use crate::cluster::{Cluster, ServedModel};
 use crate::error::ApiError;
 use crate::prompt::cache::PrefixCache;
 use crate::prompt::client::Client;
@@ -89,11 +89,11 @@ impl Ahead {
     }
 
     async fn prefill(self) {
-        let cluster = self.cluster.clone();
+        let (cluster, want) = (self.cluster.clone(), self.ask.nvext.want(false));
         let Ok(Ok(prompt)) = tokio::task::spawn_blocking(move || self.prompt()).await else {
             return;
         };
-        let Ok(mut served) = cluster.serve(prompt, Want::default()).await else { return };
+        let Ok(mut served) = cluster.serve(prompt, want).await else { return };
         while let Some(item) = served.items.recv().await {
             if matches!(
                 item,

@@ -104,8 +104,8 @@ pub struct ServedModel {
     pub format: Format,
 }
 
-/// What the caller wants told beside the tokens; never changes them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// What the caller wants beside the tokens; never changes them.
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct Want {
     /// The client reads a stream, so that time to first token matters.
     pub stream: bool,
@@ -115,6 +115,10 @@ pub struct Want {
     pub route: bool,
     /// Only this node will do (`nvext.target`, a debugging aid).
     pub target: Option<NodeId>,
+    /// Its SLO class (`nvext.router.class`).
+    pub class: Option<String>,
+    /// Its own targets and labels (`nvext.router`, `nvext.routing_constraints`).
+    pub needs: protocol::plan::Needs,
 }
 
 /// A request that found its place.

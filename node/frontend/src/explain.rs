@@ -23,7 +23,7 @@ pub async fn prompt_of(
     cluster: Arc<dyn Cluster>,
     body: Value,
     volatile: VolatileLines,
-) -> Result<Prompt, String> {
+) -> Result<(Prompt, crate::Want), String> {
     let work = move || {
         let bytes = body.to_string().into_bytes();
         let tenant = TenantId::local();
@@ -37,7 +37,7 @@ pub async fn prompt_of(
         let who = Who { id, tenant, session, seed: 0, priority: 0 };
         let cache = PrefixCache::new(0);
         prompt::prepare(&ask, who, &served, &key, &cache, &Client::stays())
-            .map(|prepared| prepared.prompt)
+            .map(|prepared| (prepared.prompt, ask.nvext.want(ask.stream)))
             .map_err(|error| error.message)
     };
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?

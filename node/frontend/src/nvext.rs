@@ -2,15 +2,18 @@
 
 pub(crate) mod outcome;
 
+use crate::cluster::Want;
 use crate::content::CacheControl;
 use crate::error::ApiError;
 use crate::json;
 use outcome::Outcome;
 use protocol::id::NodeId;
+use protocol::plan::Needs;
 use protocol::prompt::{PromptSources, Resumed};
 use protocol::time::Span;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 
 /// `nvext` of a request, checked.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -25,7 +28,24 @@ pub(crate) struct NvExt {
     pub(crate) tool_latency_ms: Option<u64>,
     /// Serve it there and nowhere else: a debugging aid.
     pub(crate) target: Option<NodeId>,
+    pub(crate) class: Option<String>,
+    pub(crate) needs: Needs,
     pub(crate) extra: Extra,
+}
+
+/// `nvext.router`.
+#[derive(Deserialize)]
+struct Targets {
+    class: Option<String>,
+    ttft_target: Option<f64>,
+    itl_target: Option<f64>,
+}
+
+/// `nvext.routing_constraints`.
+#[derive(Deserialize)]
+struct Labels {
+    required_taints: Option<Vec<String>>,
+    preferred_taints: Option<BTreeMap<String, f64>>,
 }
 
 /// `nvext.agent_hints`.
@@ -77,12 +97,14 @@ pub(crate) struct Extra {
 /// Most `nvext.retention` ranges of one request.
 const RETENTION_MAX: usize = 32;
 
-const KEYS: [&str; 8] = [
+const KEYS: [&str; 10] = [
     "agent_hints",
     "cache_control",
     "cache_salt",
     "extra_fields",
     "retention",
+    "router",
+    "routing_constraints",
     "session_final",
     "target",
     "tool_latency_ms",
@@ -146,6 +168,18 @@ impl NvExt {
                         )
                     })?);
                 }
+                "router" => {
+                    check_keys(&at, &value, &["class", "ttft_target", "itl_target"])?;
+                    let Targets { class, ttft_target, itl_target } = json::typed(&at, value)?;
+                    (read.class, read.needs.ttft_ms, read.needs.itl_ms) =
+                        (class, ttft_target, itl_target);
+                }
+                "routing_constraints" => {
+                    check_keys(&at, &value, &["required_taints", "preferred_taints"])?;
+                    let labels: Labels = json::typed(&at, value)?;
+                    read.needs.require = labels.required_taints.unwrap_or_default();
+                    read.needs.prefer = labels.preferred_taints.unwrap_or_default();
+                }
                 "retention" => {
                     value.as_array().into_iter().flatten().enumerate().try_for_each(
                         |(i, range)| check_keys(&format!("{at}[{i}]"), range, &RETENTION_KEYS),
@@ -160,8 +194,15 @@ impl NvExt {
                 }
                 _ => read.extra = Extra::read(&at, value)?,
             }
+            read.needs.check().map_err(|why| ApiError::field(&at, why))?;
         }
         Ok(read)
+    }
+
+    /// What it asks of the cluster.
+    pub(crate) fn want(&self, stream: bool) -> Want {
+        let (Extra { timing, route, .. }, target) = (self.extra, self.target);
+        Want { stream, timing, route, target, class: self.class.clone(), needs: self.needs.clone() }
     }
 }
 

@@ -13,7 +13,7 @@ use crate::ahead::{self, Ahead, Said};
 use crate::answer::{Answer, Next, Spoken, Untold};
 use crate::ask::Ask;
 use crate::bodies::Bodies;
-use crate::cluster::{Cluster, ServedModel, Want};
+use crate::cluster::{Cluster, ServedModel};
 use crate::constraint;
 use crate::error::{ApiError, Dialect, Kind};
 use crate::keeper::{self, Keeper, Remembered};
@@ -401,12 +401,7 @@ impl App {
     ) -> Result<Response, ApiError> {
         let Ready { ask, style, served, key, prepared } = ready;
         let extra = ask.nvext.extra;
-        let want = Want {
-            stream: ask.stream,
-            timing: extra.timing,
-            route: extra.route,
-            target: ask.nvext.target,
-        };
+        let want = ask.nvext.want(ask.stream);
         let prompt = prepared.shape.prompt_tokens;
         let mut ahead = prepared.prompt.hints.speculative_prefill.then(|| {
             let session = Session {

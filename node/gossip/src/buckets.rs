@@ -145,11 +145,9 @@ impl Gossip {
         for origin in whole {
             self.mend(now, &origin, out);
         }
-        let site = &self.config.contact.site;
         let due: Vec<NodeId> = self
             .members
             .iter()
-            .filter(|(_, m)| m.contact.site == *site)
             .filter(|(_, m)| m.replica.mending.repair.as_ref().is_some_and(|r| r.ask_at <= now))
             .map(|(node, _)| *node)
             .take(REPAIRS_MAX.saturating_sub(busy))
@@ -164,7 +162,8 @@ impl Gossip {
         let Some((tries, last)) = repair.map(|repair| (repair.tries, repair.asked)) else {
             return;
         };
-        let origin_first = tries.is_multiple_of(2) && self.is_live_peer(&origin);
+        let origin_first =
+            tries.is_multiple_of(2) && (self.is_live_peer(&origin) || self.relays(&origin));
         let donor = if origin_first { Some(origin) } else { self.pick_peer(now, last, &origin) };
         let Some(member) = self.members.get_mut(&origin) else {
             return;

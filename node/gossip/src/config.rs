@@ -2,6 +2,7 @@
 
 use protocol::event::Contact;
 use protocol::id::{ClusterId, Incarnation, NodeId};
+use protocol::plan::Profile;
 use protocol::sign::Keypair;
 use protocol::time::Span;
 use protocol::trust::MemberCert;
@@ -62,6 +63,8 @@ pub struct Config {
     pub level_after: Span,
     /// Where this node can be reached.
     pub contact: Contact,
+    /// Its labels and roles.
+    pub profile: Option<Profile>,
     /// Longest wait of a change before it is sent (50 ms; sensible 50–100 ms).
     pub batch_every: Span,
     /// Between two heartbeats (500 ms).
@@ -109,6 +112,7 @@ impl Config {
             level: VERSION_MIN,
             level_after: Span::secs(600),
             contact,
+            profile: None,
             batch_every: Span::millis(50),
             heartbeat_every: Span::millis(500),
             suspect_after: Span::secs(2),

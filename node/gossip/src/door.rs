@@ -5,6 +5,7 @@ use protocol::event::{
     MemberView, Seq, Snapshot,
 };
 use protocol::id::{Incarnation, NodeId};
+use protocol::plan::Announcement;
 use protocol::trust::{MemberCert, UnixTime};
 use protocol::wire::gossip::{Direct, Published};
 use protocol::wire::handshake::Mismatch;
@@ -25,6 +26,8 @@ pub enum In {
         /// True while it takes nothing new.
         draining: bool,
     },
+    /// This node has placed a prompt.
+    Placed(Box<Announcement>),
     /// A direct stream to this node works now, either way.
     Connected(NodeId),
     /// It is gone.
@@ -133,6 +136,13 @@ pub enum Out {
         node: NodeId,
         /// The life that is over.
         incarnation: Incarnation,
+    },
+    /// For the router: another node has placed prompts.
+    Placed {
+        /// Who.
+        by: NodeId,
+        /// Which, and where.
+        placed: Vec<Announcement>,
     },
     /// A member (this node too) changed state, contact or load.
     Member(Box<MemberView>),

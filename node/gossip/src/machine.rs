@@ -8,6 +8,7 @@ use crate::door::{In, Out};
 use crate::health::Health;
 use crate::members::Member;
 use crate::own::OwnLog;
+use crate::placement::{PROFILE_EVERY, Unannounced};
 use crate::probe::Probe;
 use crate::snapshots::Bootstrap;
 use crate::twin::Echo;
@@ -67,6 +68,9 @@ pub struct Gossip {
     /// The newest own heartbeat, and when it was made.
     pub(crate) last_beat: Option<Box<Heartbeat>>,
     pub(crate) beat_told: Time,
+    /// When other sites get the next one.
+    pub(crate) far_beat_at: Time,
+    pub(crate) unannounced: Unannounced,
     report: Report,
     beat: u64,
     beat_at: Time,
@@ -104,6 +108,8 @@ impl Gossip {
             luck: Buggify::new(config.buggify),
             last_beat: None,
             beat_told: Time::ZERO,
+            far_beat_at: now,
+            unannounced: Unannounced::default(),
             report: Report::default(),
             beat: 0,
             beat_at: now + phase,
@@ -149,6 +155,7 @@ impl Gossip {
             },
             version: Some(self.config.version),
             contact: self.config.contact.clone(),
+            profile: self.config.profile.clone().unwrap_or_default(),
             engines: self.report.engines.clone(),
             owed_bytes: self.report.owed_bytes,
             blocks: self.report.blocks,
@@ -193,6 +200,10 @@ impl Gossip {
         beat.signature = self.config.keypair.sign(&beat.signed_bytes());
         self.beat_told = now;
         self.beat_directly(now, &beat, out);
+        self.beat_far(now, &beat, out);
+        if self.beat.is_multiple_of(PROFILE_EVERY) {
+            self.members.keys().for_each(|node| self.tell_profile(node, out));
+        }
         self.last_beat = Some(Box::new(beat.clone()));
         out.push(Out::Publish(Published::Heartbeat(Box::new(beat))));
     }
@@ -235,6 +246,8 @@ impl Gossip {
             Direct::WantBuckets(wanted) => self.serve_buckets(now, from, wanted, out),
             Direct::Buckets(part) => self.buckets(now, from, *part, out),
             Direct::Level(level) => self.hear_level(&from, level, out),
+            Direct::Profile(profile) => self.hear_profile(&from, *profile, out),
+            Direct::Placed(placed) => self.hear_placed(from, placed, out),
             Direct::Suspects(suspicions) => self.suspected(now, from, suspicions, out),
             Direct::Probe { nonce } => self.probed(from, nonce, out),
             Direct::Ack { nonce } => self.acked(now, from, nonce, out),
@@ -253,6 +266,7 @@ impl Gossip {
             In::Report { engines, owed_bytes, blocks, draining } => {
                 self.report(now, Report { engines, owed_bytes, blocks, draining }, out);
             }
+            In::Placed(announcement) => self.placed_here(*announcement),
             In::Connected(node) => self.connected(now, node, out),
             In::Disconnected(node) => self.disconnected(now, node, out),
             In::Direct { from, frame } => self.direct(now, from, frame, out),
@@ -287,7 +301,8 @@ impl Gossip {
     fn next(&self) -> Time {
         let flush = self.flush_at.unwrap_or(self.sweep_at);
         let donate = self.donations.due(self.config.donate_bytes_s).unwrap_or(self.sweep_at);
-        self.beat_at.min(self.sweep_at).min(flush).min(donate)
+        let announce = self.unannounced.due().unwrap_or(self.sweep_at);
+        self.beat_at.min(self.sweep_at).min(flush).min(donate).min(announce)
     }
 }
 
@@ -306,6 +321,7 @@ impl Machine for Gossip {
         }
         self.note_stall(now);
         self.take(now, input, outbox);
+        self.announce(now, outbox);
         self.donate(now, outbox);
         // While a tick is overdue this stays in the past, so the stall goes on being measured.
         self.due = self.next();
@@ -334,6 +350,7 @@ impl Machine for Gossip {
             self.dial(now, outbox);
             self.repeat_hellos(now, outbox);
         }
+        self.announce(now, outbox);
         self.donate(now, outbox);
         self.due = self.next();
     }

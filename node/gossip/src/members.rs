@@ -7,6 +7,7 @@ use crate::peers::Line;
 use crate::replica::Replica;
 use protocol::event::{Contact, Heartbeat, MemberState, MemberView, Seq};
 use protocol::id::{Incarnation, NodeId};
+use protocol::plan::Profile;
 use protocol::time::{Span, Time};
 use protocol::trust::{MemberCert, UnixTime};
 use protocol::wire::gossip::Direct;
@@ -38,6 +39,8 @@ pub(crate) enum Word {
 pub(crate) struct Member {
     pub(crate) cert: MemberCert,
     pub(crate) contact: Contact,
+    /// Kept over a restart until the new one comes, so that its taints hold meanwhile.
+    pub(crate) profile: Profile,
     pub(crate) incarnation: Incarnation,
     /// The wire version agreed with that incarnation.
     pub(crate) version: Option<u16>,
@@ -70,6 +73,7 @@ impl Member {
         Self {
             cert,
             contact,
+            profile: Profile::default(),
             incarnation: Incarnation::default(),
             version: None,
             word: Word::Told,
@@ -97,6 +101,7 @@ impl Member {
             state: self.state,
             version: self.version,
             contact: self.contact.clone(),
+            profile: self.profile.clone(),
             engines: beat.map(|b| b.engines.clone()).unwrap_or_default(),
             owed_bytes: beat.map_or(0, |b| b.owed_bytes),
             blocks: beat.map_or([0; 3], |b| b.blocks),

@@ -133,6 +133,7 @@ impl Gossip {
             out.push(Out::Direct { to: from, frame: Direct::Members(part.to_vec()) });
         }
         self.tell_level(&from, out);
+        self.tell_profile(&from, out);
         self.heard(now, &from, true, out);
         self.ask_donor(now, from, out);
     }

@@ -6,6 +6,7 @@ use crate::machine::Gossip;
 use crate::members::{Member, Word};
 use crate::replica::{Asked, Offered};
 use crate::ring::weight;
+use crate::sites::{FAR_ANSWER_BYTES, FAR_EVERY, FAR_GRACE};
 use protocol::event::{EventBatch, Seq};
 use protocol::id::{Incarnation, NodeId};
 use protocol::time::{Span, Time};
@@ -59,6 +60,10 @@ impl Gossip {
             self.counters.improper += 1;
             return;
         }
+        let asked = self.members.get(&from).is_some_and(|it| it.replica.was_asked(&from));
+        if asked && self.is_far(&from) && !batches.is_empty() {
+            self.relay(&batches, out);
+        }
         for batch in batches {
             self.batch(now, from, batch, out);
         }
@@ -107,6 +112,8 @@ impl Gossip {
     /// After news of an origin: ends the repair, or hurries it on when the peer that was asked
     /// has sent all that it was asked for.
     pub(crate) fn note_progress(&mut self, now: Time, origin: &NodeId, by: Option<NodeId>) {
+        let far = by.is_some_and(|by| self.is_far(&by));
+        let relayed = !far && self.is_far(origin);
         if let Some(member) = self.members.get_mut(origin) {
             let replica = &mut member.replica;
             let answered = |asked: Asked| {
@@ -115,9 +122,13 @@ impl Gossip {
             if replica.asked.is_some_and(answered) {
                 replica.asked = None;
                 replica.attempts = 0;
-                replica.ask_at = Some(now);
+                replica.ask_at = Some(if far { now + FAR_EVERY } else { now });
             } else if by.is_some_and(|by| replica.was_asked(&by)) {
-                replica.ask_at = Some(now + RETRY);
+                // An answer from another site may have been cut at its limit.
+                replica.attempts *= u32::from(!far);
+                replica.ask_at = Some(now + if far { FAR_EVERY } else { RETRY });
+            } else if by.is_some() && relayed {
+                replica.ask_at = None;
             }
         }
         self.note_gap(now, origin);
@@ -125,6 +136,7 @@ impl Gossip {
 
     /// Starts or ends the wait before something missing is asked for.
     pub(crate) fn note_gap(&mut self, now: Time, origin: &NodeId) {
+        let grace = if self.is_far(origin) && !self.relays(origin) { FAR_GRACE } else { GRACE };
         let Some(member) = self.members.get_mut(origin) else {
             return;
         };
@@ -134,13 +146,12 @@ impl Gossip {
             replica.asked = None;
             replica.attempts = 0;
         } else if replica.ask_at.is_none() {
-            replica.ask_at = Some(now + GRACE);
+            replica.ask_at = Some(now + grace);
         }
     }
 
     /// Asks for whatever is due.
     pub(crate) fn sweep_gaps(&mut self, now: Time, out: &mut Vec<Out>) {
-        let site = self.config.contact.site.clone();
         let sets = self.members.values().filter(|m| {
             let waits = m.replica.ask_at.is_some_and(|at| at > now);
             waits && m.replica.asked.is_some_and(|asked| asked.to.is_none())
@@ -150,8 +161,7 @@ impl Gossip {
             .members
             .iter()
             .filter(|(node, member)| {
-                member.contact.site == site
-                    && member.replica.has_gap()
+                member.replica.has_gap()
                     && member.replica.ask_at.is_some_and(|at| at <= now)
                     && !self.comes_with_donor(node, member)
             })
@@ -181,13 +191,17 @@ impl Gossip {
             };
             *sets = left;
         }
-        let from_origin = self.is_live_peer(&origin) && attempts.is_multiple_of(3);
+        // The relay may be cut off from the origin, so at length the others ask it too.
+        let far = self.is_far(&origin) && member.is_ready();
+        let from_origin = self.is_live_peer(&origin) && attempts.is_multiple_of(3)
+            || far && (self.relays(&origin) || attempts % 4 == 2);
+        let retry = if far && from_origin { FAR_EVERY } else { RETRY };
         let peer = if from_origin { Some(origin) } else { self.pick_peer(now, last, &origin) };
         let Some(member) = self.members.get_mut(&origin) else {
             return;
         };
         let replica = &mut member.replica;
-        let wait = Span((RETRY * u64::from(attempts + 1)).0.min(RETRY_MAX.0));
+        let wait = Span((retry * u64::from(attempts + 1)).0.min(RETRY_MAX.0));
         replica.ask_at = Some(now + wait);
         replica.attempts = attempts.saturating_add(1);
         let Some(peer) = peer else { return };
@@ -262,7 +276,8 @@ impl Gossip {
                 _ => return,
             }
         };
-        let frames = ring.range(from, to).map(into_frames);
+        let most = if self.is_far(&asker) { FAR_ANSWER_BYTES } else { ANSWER_BYTES };
+        let frames = ring.range(from, to).map(|batches| into_frames(batches, most));
         match frames {
             Some(frames) => {
                 self.counters.wants_served += 1;
@@ -283,11 +298,14 @@ impl Gossip {
 }
 
 /// Packs batches into frames of limited size, up to what one answer may carry.
-fn into_frames<'a>(batches: impl Iterator<Item = &'a EventBatch>) -> Vec<Vec<EventBatch>> {
+fn into_frames<'a>(
+    batches: impl Iterator<Item = &'a EventBatch>,
+    most: usize,
+) -> Vec<Vec<EventBatch>> {
     let mut frames = Vec::new();
     let (mut frame, mut bytes, mut total) = (Vec::new(), 0, 0);
     for batch in batches {
-        if total > 0 && total + weight(batch) > ANSWER_BYTES {
+        if total > 0 && total + weight(batch) > most {
             break;
         }
         if !frame.is_empty() && bytes + weight(batch) > FRAME_BYTES {

@@ -268,27 +268,13 @@ impl Client {
         Ok(Self { http, deadline })
     }
 
-    /// Makes one call. Never fails itself: the outcome says what went wrong.
-    pub async fn call(&self, call: &Call) -> Outcome {
-        let started = Instant::now();
-        let mut assembler = Assembler::default();
-        let end =
-            match tokio::time::timeout(self.deadline, self.stream(call, started, &mut assembler))
-                .await
-            {
-                Ok(Ok(())) => None,
-                Ok(Err(error)) => Some(error),
-                Err(_) => Some(CallError::TimedOut(self.deadline)),
-            };
-        assembler.finish(end, started.elapsed())
+    /// One that sends with this HTTP client, which may have TLS and an API key.
+    pub fn with(http: reqwest::Client, deadline: Duration) -> Self {
+        Self { http, deadline }
     }
 
-    async fn stream(
-        &self,
-        call: &Call,
-        started: Instant,
-        assembler: &mut Assembler,
-    ) -> Result<(), CallError> {
+    /// Makes one call. Never fails itself: the outcome says what went wrong.
+    pub async fn call(&self, call: &Call) -> Outcome {
         let (path, read): (_, ReadEvent) = match call.dialect {
             Dialect::Chat => ("/v1/chat/completions", chat::read),
             Dialect::Messages => ("/v1/messages", messages::read),
@@ -303,6 +289,44 @@ impl Client {
                 request = request.header("x-dynamo-parent-session-id", parent);
             }
         }
+        self.timed(request, read).await
+    }
+
+    /// The same with a streamed body for `/v1/completions`.
+    pub(crate) async fn complete(
+        &self,
+        entry: &str,
+        body: &Value,
+        session: Option<&str>,
+    ) -> Outcome {
+        let request = self.http.post(format!("{entry}/v1/completions")).json(body);
+        let request =
+            session.into_iter().fold(request, |it, name| it.header("x-dynamo-session-id", name));
+        self.timed(request, chat::read).await
+    }
+
+    async fn timed(&self, request: reqwest::RequestBuilder, read: ReadEvent) -> Outcome {
+        let started = Instant::now();
+        let mut assembler = Assembler::default();
+        let end = match tokio::time::timeout(
+            self.deadline,
+            Self::stream(request, read, started, &mut assembler),
+        )
+        .await
+        {
+            Ok(Ok(())) => None,
+            Ok(Err(error)) => Some(error),
+            Err(_) => Some(CallError::TimedOut(self.deadline)),
+        };
+        assembler.finish(end, started.elapsed())
+    }
+
+    async fn stream(
+        request: reqwest::RequestBuilder,
+        read: ReadEvent,
+        started: Instant,
+        assembler: &mut Assembler,
+    ) -> Result<(), CallError> {
         let response = request.send().await.map_err(|error| CallError::Connect(causes(&error)))?;
         let status = response.status().as_u16();
         assembler.status(status);

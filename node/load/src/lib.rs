@@ -5,8 +5,9 @@
 //! [`report`] and [`ceiling`] turn outcomes into figures; [`mod@bench`], [`demo`], [`mod@crash`] and
 //! [`mod@streams`] join these; [`frontend`] measures what a request costs a node.
 //!
-//! It knows nodes only from outside: flags, the ready line, HTTP. No other crate of the node is
-//! used but the vocabulary.
+//! [`replay`] plays traces, on running nodes or in the simulator.
+//!
+//! It knows nodes only from outside: flags, the ready line, HTTP.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)] // does I/O
 
 pub mod agents;
@@ -19,6 +20,7 @@ pub mod drive;
 pub mod error;
 pub mod fleet;
 pub mod frontend;
+pub mod replay;
 pub mod report;
 pub mod streams;
 pub mod talk;

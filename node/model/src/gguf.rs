@@ -301,7 +301,11 @@ fn dtype(code: u32, name: &str) -> Result<Dtype, GgufError> {
             let field = format!("the type of the tensor {name}");
             const SUPPORTED: &str =
                 "F32, F16, BF16, Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q2_K to Q6_K, IQ4_NL, IQ4_XS";
-            return Err(unsupported(&field, format!("number {other}"), SUPPORTED));
+            let name = match other {
+                16..=19 | 21 | 22 | 29 => "one of IQ1 to IQ3".into(),
+                _ => format!("number {other}"),
+            };
+            return Err(unsupported(&field, name, SUPPORTED));
         }
     })
 }

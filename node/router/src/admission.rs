@@ -20,6 +20,16 @@
 //! that have their first token: 32 short prompts, and long ones up to that many tokens. Short and
 //! long prompts do not wait for each other, and a long one counts as a quarter of the limit at most.
 //!
+//! **Shares.** A tenant with a [`Share`] that runs less than that part of the window is admitted first,
+//! whatever its class; the starvation bound holds among all other admissions. Within its share it is
+//! not preempted, and within that part of the bounds it is shed last.
+//!
+//! **Preemption.** When an admitted request finds no KV slots, a running one of a lower class ends its
+//! attempt, one at a time, and goes on later or elsewhere. Until the former has slots, it holds back
+//! lower classes, but none for longer than the starvation bound. After a second it also holds back later
+//! arrivals of its own class, and after the starvation bound those of its whole tier. Otherwise small
+//! prompts would keep a large one out for ever.
+//!
 //! **Running alone.** When it is the turn of an [`Arrival::alone`], nobody is admitted until the
 //! engine is empty, and nobody else until it has ended.
 
@@ -31,6 +41,8 @@ use protocol::time::{Span, Time};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+mod preemption;
+mod shares;
 #[cfg(test)]
 mod tests;
 
@@ -74,6 +86,12 @@ impl Default for Config {
 pub enum In {
     /// A request wants to run.
     Arrive(Arrival),
+    /// An admitted request found no KV slots.
+    Short(RequestId),
+    /// It wants to look for them again; answered by another [`Out::Admit`].
+    Again(RequestId),
+    /// It has them.
+    Leased(RequestId),
     /// An admitted request has its first token.
     Started(RequestId),
     /// An admitted request has ended, in whatever way.
@@ -97,15 +115,55 @@ pub struct Arrival {
     pub uncached: u32,
     /// It must have the engine to itself.
     pub alone: bool,
+    /// Its client waits in mid-answer, so it goes to the head of its tier and is shed last there.
+    pub resumes: bool,
+    /// Its answer can go on in another attempt.
+    pub preemptible: bool,
+    /// What its tenant is guaranteed.
+    pub share: Option<Share>,
 }
 
-/// What a queue decides. Every arrival gets exactly one answer, unless it is cancelled first.
+/// A tenant's guaranteed part of an engine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Share {
+    /// Tells tenants apart.
+    pub tenant: usize,
+    /// 1 to 100.
+    pub percent: u8,
+}
+
+impl Share {
+    fn of(self, whole: u64) -> u64 {
+        whole.saturating_mul(self.percent.into()).div_ceil(100)
+    }
+}
+
+impl Arrival {
+    /// With no priority and nothing special.
+    pub fn new(id: RequestId, uncached: u32) -> Self {
+        let (alone, resumes, preemptible) = (false, false, true);
+        Self { id, strict: 0, priority: 0, uncached, alone, resumes, preemptible, share: None }
+    }
+
+    fn class(&self) -> (u32, i32) {
+        (self.strict, self.priority)
+    }
+
+    /// Its priority in the order of admission and of shedding.
+    fn rank(&self) -> i32 {
+        if self.resumes { i32::MAX } else { self.priority }
+    }
+}
+
+/// What a queue decides. Every arrival is admitted or refused, unless it is cancelled first.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Out {
     /// It runs now.
     Admit(RequestId),
     /// It does not.
     Refuse(RequestId, Refusal),
+    /// It must end its attempt.
+    Preempt(RequestId),
 }
 
 /// Order of admission: tier, due step, work, arrival; unique by the number of the arrival.
@@ -118,6 +176,16 @@ struct Waiting {
     arrival: Arrival,
     key: Key,
     class: Class,
+    arrived: Time,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Running {
+    arrival: Arrival,
+    arrived: Time,
+    since: Time,
+    /// When its first token came.
+    started: Option<Time>,
 }
 
 /// Counters and sizes, for metrics.
@@ -135,6 +203,8 @@ pub struct Stats {
     pub refused: u64,
     /// Cancelled while they waited.
     pub cancelled: u64,
+    /// Preempted so far.
+    pub preempted: u64,
 }
 
 impl Stats {
@@ -154,7 +224,11 @@ pub struct Queue {
     order: BTreeMap<Key, RequestId>,
     classes: BTreeMap<Class, RequestId>,
     waiting: BTreeMap<RequestId, Waiting>,
-    running: BTreeMap<RequestId, Time>,
+    running: BTreeMap<RequestId, Running>,
+    /// Those of them that lack KV slots, and whether each waits for its turn to look again.
+    short: BTreeMap<RequestId, bool>,
+    /// The one that was preempted and has not ended yet.
+    leaving: Option<RequestId>,
     /// Those that run and have no token yet, and their sums for short and for long prompts.
     prefills: BTreeMap<RequestId, u32>,
     prefill_sums: [u32; 2],
@@ -176,6 +250,8 @@ impl Queue {
             classes: BTreeMap::new(),
             waiting: BTreeMap::new(),
             running: BTreeMap::new(),
+            short: BTreeMap::new(),
+            leaving: None,
             prefills: BTreeMap::new(),
             prefill_sums: [0; 2],
             alone: false,
@@ -199,7 +275,7 @@ impl Queue {
     fn key(&self, now: Time, arrival: &Arrival) -> Key {
         let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let half = signed(self.config.starvation.0 / 2);
-        let credit = i64::from(arrival.priority)
+        let credit = i64::from(arrival.rank())
             .saturating_mul(signed(self.config.ageing.0))
             .clamp(-half, half);
         let due = signed(now.0).saturating_sub(credit);
@@ -212,8 +288,8 @@ impl Queue {
             return;
         }
         self.arrivals += 1;
-        let class = (arrival.strict, arrival.priority, Reverse(self.arrivals));
-        let entry = Waiting { arrival, key: self.key(now, &arrival), class };
+        let class = (arrival.strict, arrival.rank(), Reverse(self.arrivals));
+        let entry = Waiting { arrival, key: self.key(now, &arrival), class, arrived: now };
         self.order.insert(entry.key, arrival.id);
         self.classes.insert(class, arrival.id);
         self.waiting.insert(arrival.id, entry);
@@ -244,24 +320,32 @@ impl Queue {
         if weight > self.config.prefill_tokens / 32 { long } else { short }
     }
 
-    /// The first in order whose prefill has room.
-    fn next(&self) -> Option<Arrival> {
+    /// The first in order whose prefill has room and that is not held back; before all others, the first
+    /// whose tenant runs less than its share.
+    fn next(&self, now: Time) -> Option<Waiting> {
         let limit = self.config.prefill_tokens;
         let [short, long] = self.prefill_sums.map(|sum| limit == 0 || sum < limit);
-        let mut waiting = self.order.values().filter_map(|id| Some(self.waiting.get(id)?.arrival));
-        waiting.find(|next| next.alone || if next.uncached > limit / 32 { long } else { short })
+        let fits = |it: &Arrival| it.alone || if it.uncached > limit / 32 { long } else { short };
+        let waiting = || {
+            self.order.values().filter_map(|id| self.waiting.get(id)).filter(|it| fits(&it.arrival))
+        };
+        let running = self.running_by_tenant();
+        let owed = waiting().find(|it| self.is_within_share(&it.arrival, &running, 1));
+        owed.or_else(|| waiting().find(|it| !self.is_held(&it.arrival, it.arrived, now))).copied()
     }
 
     fn admit(&mut self, now: Time, outbox: &mut Vec<Out>) {
+        self.let_short_ones_look(now, outbox);
         while self.running.len() < self.config.window as usize
-            && let Some(Arrival { id, alone, uncached, .. }) = self.next()
+            && let Some(Waiting { arrival, arrived, .. }) = self.next(now)
         {
+            let Arrival { id, alone, uncached, .. } = arrival;
             if (alone || self.alone) && !self.running.is_empty() {
                 return;
             }
             self.alone = alone;
             self.take(id);
-            self.running.insert(id, now);
+            self.running.insert(id, Running { arrival, arrived, since: now, started: None });
             if let weight @ 1.. = self.weight(uncached) {
                 self.prefills.insert(id, weight);
                 *self.prefill_sum(weight) += weight;
@@ -284,9 +368,8 @@ impl Queue {
 
     fn shed(&mut self, outbox: &mut Vec<Out>) {
         while self.is_over()
-            && let Some((_, id)) = self.classes.first_key_value()
+            && let Some(id) = self.first_to_shed()
         {
-            let id = *id;
             let retry_after = self.retry_after();
             self.take(id);
             self.stats.refused += 1;
@@ -302,9 +385,11 @@ impl Queue {
     }
 
     fn done(&mut self, now: Time, id: RequestId, outbox: &mut Vec<Out>) {
-        let Some(since) = self.running.remove(&id) else {
+        let Some(Running { since, .. }) = self.running.remove(&id) else {
             return;
         };
+        self.short.remove(&id);
+        self.leaving.take_if(|leaving| *leaving == id);
         self.end_prefill(id);
         let took = now.since(since).as_ms();
         self.runs_ms = if self.runs_ms > 0.0 { self.runs_ms * 0.9 + took * 0.1 } else { took };
@@ -336,7 +421,18 @@ impl Machine for Queue {
     fn handle(&mut self, now: Time, input: In, outbox: &mut Vec<Out>) {
         match input {
             In::Arrive(arrival) => self.arrive(now, arrival, outbox),
+            In::Short(id) => self.short(now, id, outbox),
+            In::Again(id) => {
+                self.short.entry(id).and_modify(|waits| *waits = true);
+                self.admit(now, outbox);
+            }
+            In::Leased(id) => {
+                if self.short.remove(&id).is_some() {
+                    self.admit(now, outbox);
+                }
+            }
             In::Started(id) => {
+                self.running.entry(id).and_modify(|running| running.started = Some(now));
                 self.end_prefill(id);
                 self.admit(now, outbox);
             }

@@ -1,9 +1,8 @@
 //! Nodes that a prompt goes to only if there is no other.
 
-use crate::Loads;
+use crate::{Loads, Placement};
 use protocol::controls::Controls;
 use protocol::id::NodeId;
-use protocol::plan::Placed;
 use protocol::prompt::{Prompt, Refusal};
 use protocol::wire::handshake::VERSION_MIN;
 
@@ -16,8 +15,8 @@ pub fn place_with_fallbacks(
     prompt: &mut Prompt,
     avoid: &[NodeId],
     fallbacks: &[NodeId],
-    place: impl Fn(&Prompt, &[NodeId]) -> Result<Placed, Refusal>,
-) -> Result<Placed, Refusal> {
+    place: impl Fn(&Prompt, &[NodeId]) -> Result<Placement, Refusal>,
+) -> Result<Placement, Refusal> {
     let without = |avoid: &[NodeId]| match fallbacks {
         [] => place(prompt, avoid),
         _ => place(prompt, &[avoid, fallbacks].concat()).or_else(|_| place(prompt, avoid)),

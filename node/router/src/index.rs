@@ -3,13 +3,11 @@
 //! Readers ([`IndexReader`]) are lock-free and may run on any thread beside the one writer, the
 //! router machine. An entry is a prefix name with the set of its holders ([`Lane`]s).
 //!
-//! **Matching is exact.** [`IndexReader::match_prefix`] looks at every granule of the prompt up to
-//! the end of the longest run, in batches whose cache misses overlap. Bisecting would look at a
-//! handful of granules only, but it credits a holder across a hole (an eviction in the middle of a
-//! chain). Whether a lane has holes cannot be known here: events do not name parents, and
-//! neighbours in a run may belong to different chains. The walk costs 6 ns per granule that is in
-//! the processor's cache and 17 to 25 ns per granule that is not (`benches/index.rs`, two busy
-//! cores, 1 to 5 million entries): 2 to 7 µs for a prompt of 18,000 tokens, whose hashing takes 230.
+//! **Matching takes few probes.** A name stands for a whole prefix, and every tier is a tree that
+//! announces a block after its parent and removes it before. So whoever has a granule has all before it,
+//! and [`IndexReader::match_prefix`] searches for the ends of runs instead of walking to them. A copy
+//! of a holder's set can have holes while it is being repaired, or when the index is full. The holder may
+//! then be credited across a hole; mostly it does have those blocks.
 //!
 //! **Memory.** 12.8 bytes per slot for readers and 10 for the writer (other half of the name, prefix
 //! length), at a load between 0.70 and 0.875: 15 to 18 and 11 to 14 bytes per prefix, however many
@@ -38,8 +36,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use table::Table;
 
-/// Most lanes at one time: 256 nodes with four tiers or storage namespaces each.
-pub const MAX_LANES: usize = 1024;
+/// Most lanes at one time: 256 nodes with DRAM, NVMe and six engines each.
+pub const MAX_LANES: usize = 2048;
 
 /// Longest prefix that is indexed, in granules of [`INDEX_GRANULE`] tokens (4 million tokens).
 pub const MAX_GRANULES: usize = u16::MAX as usize;

@@ -4,7 +4,8 @@
 //!   machine is its only writer.
 //! * [`Router`]: learns batches, snapshots, members and paths; cuts snapshots for newcomers.
 //! * [`Loads`]: members, engines, paths and the placements in flight.
-//! * [`place`] and [`explain`]: pure functions over index and loads; cost is time in milliseconds.
+//! * [`price`]: what a prompt costs on each engine, in milliseconds; a pure function over index and
+//!   loads. A [`Policy`] then chooses among the [`Prices`].
 //! * [`admission`]: the queue of a target's own node.
 //!
 //! The crate never sees tokens, text, slots, addresses or dialects; it never reads a clock and
@@ -16,7 +17,10 @@ mod bounce;
 mod buckets;
 mod buggify;
 mod cost;
+mod explain;
+pub mod external;
 mod fallbacks;
+mod flights;
 pub mod index;
 pub mod listing;
 mod loads;
@@ -25,20 +29,22 @@ mod mix;
 mod origin;
 mod own;
 mod params;
-mod place;
 mod policy;
+mod price;
 mod runs;
 mod snapshot;
-mod words;
 
 #[cfg(test)]
 mod testing;
 
 pub use bounce::should_bounce;
+pub use cost::Terms;
+pub use explain::{Candidate, Explanation};
 pub use fallbacks::place_with_fallbacks;
+pub use flights::InFlight;
 pub use index::{IndexReader, IndexStats, Lane, Run};
-pub use loads::{InFlight, Loads, Node, Path};
+pub use loads::{Loads, Node, Path};
 pub use machine::{Config, In, Out, Router, Stats};
 pub use params::Params;
-pub use place::{Candidate, Explanation, Query, explain, place};
 pub use policy::{Policy, UnknownPolicy};
+pub use price::{Placement, Prices, Query, price};

@@ -1,22 +1,21 @@
 //! Members, engines, paths and the placements in flight, as request tasks read them.
 
 use crate::Params;
+use crate::flights::Flights;
 use arc_swap::ArcSwap;
-use protocol::block::StorageId;
 use protocol::event::MemberView;
-use protocol::hash::PrefixHash;
-use protocol::id::{EngineId, Incarnation, NodeId};
-use protocol::plan::Placed;
+use protocol::id::{Incarnation, NodeId, Target};
 use protocol::time::{Span, Time};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-#[cfg(test)]
-mod tests;
-
-/// Most prefills under way that are remembered; the oldest is forgotten first.
-const MAX_FLIGHTS: usize = 4096;
+/// A first token is late when it takes so many times its estimate, and so much more.
+const LATE: (u64, Span) = (3, Span::millis(250));
+/// So many late ones in a row count against a node.
+const LATE_IN_A_ROW: u32 = 3;
+/// What counts against it halves in this time, so that it is tried again.
+const LATE_HALVES: Span = Span::secs(10);
 /// How long a broken connection counts against a node. By then gossip suspects one that is gone.
 const DOUBT: Span = Span::secs(2);
 
@@ -43,60 +42,33 @@ pub struct Node {
 }
 
 impl Node {
+    /// The name of its site.
+    pub fn site(&self) -> &str {
+        &self.view.contact.site
+    }
+
     /// Whether a way to it is not known to be closed.
     pub fn reachable(&self) -> bool {
         self.path.is_none_or(|path| path.reachable)
     }
 }
 
-/// A prefill that is on its way or under way: its target will hold the prefix.
-#[derive(Clone, Debug)]
-pub(crate) struct Flight {
-    pub(crate) node: NodeId,
-    pub(crate) incarnation: Incarnation,
-    pub(crate) engine: EngineId,
-    /// `None`: the form of the engine's own blocks.
-    pub(crate) storage: Option<StorageId>,
-    /// Granules before the first name.
-    pub(crate) skipped: usize,
-    /// Names of the granules that it computes (and those before, for placements from here).
-    pub(crate) granules: Arc<[PrefixHash]>,
-    /// Uncached tokens charged to the target's queue until a heartbeat contains them.
-    pub(crate) tokens: u32,
-    pub(crate) placed: Time,
-    pub(crate) done: Time,
-    pub(crate) expires: Time,
-    /// Whether it was placed from here (and is not in the target's reports yet).
-    pub(crate) own: bool,
-}
-
-impl Flight {
-    /// How many leading granules of `prompt` it covers. Names are chained, so equality at a place
-    /// means equality before it, and the end of what is common can be bisected.
-    pub(crate) fn covers(&self, prompt: &[PrefixHash]) -> usize {
-        let Some(rest) = prompt.get(self.skipped..) else {
-            return 0;
-        };
-        let (mut low, mut high) = (0, rest.len().min(self.granules.len()));
-        while low < high {
-            let middle = low + (high - low) / 2;
-            if rest.get(middle) == self.granules.get(middle) {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
-        }
-        if low == 0 { 0 } else { self.skipped + low }
-    }
+/// A node's last first tokens, which all came late.
+#[derive(Clone, Copy)]
+struct Late {
+    count: u32,
+    /// The least delay among them, smoothed towards the later ones.
+    ms: f64,
+    at: Time,
 }
 
 struct Shared {
     params: Params,
     nodes: ArcSwap<BTreeMap<NodeId, Arc<Node>>>,
-    flights: RwLock<BTreeMap<u64, Flight>>,
+    flights: RwLock<Flights>,
+    late: RwLock<BTreeMap<NodeId, Late>>,
     /// Nodes to which a connection broke: in which incarnation, and until when that counts.
     doubts: RwLock<BTreeMap<NodeId, (Incarnation, Time)>>,
-    next: AtomicU64,
     turns: AtomicU64,
 }
 
@@ -121,7 +93,7 @@ impl Loads {
                 nodes: ArcSwap::default(),
                 flights: RwLock::default(),
                 doubts: RwLock::default(),
-                next: AtomicU64::new(0),
+                late: RwLock::default(),
                 turns: AtomicU64::new(0),
             }),
         }
@@ -199,103 +171,44 @@ impl Loads {
 
     /// Router machine only: a member is forgotten.
     pub(crate) fn forget(&self, node: &NodeId) {
+        self.shared.late.write().unwrap_or_else(PoisonError::into_inner).remove(node);
         self.change(|nodes| {
             nodes.remove(node);
         });
     }
 
-    fn flights(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Flight>> {
+    pub(crate) fn count_turn(&self) {
+        self.shared.turns.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn flights(&self) -> RwLockReadGuard<'_, Flights> {
+        self.shared.flights.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn flights_mut(&self) -> RwLockWriteGuard<'_, Flights> {
         self.shared.flights.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a prefill under way; its number.
-    pub(crate) fn add_flight(&self, now: Time, flight: Flight) -> u64 {
-        let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
-        let mut flights = self.flights();
-        // The oldest are mostly the first to be over; each placement looks at all that are left.
-        let over = |flight: &Flight| !flight.own && flight.expires <= now;
-        while flights.first_key_value().is_some_and(|(_, first)| over(first)) {
-            flights.pop_first();
+    /// Compares a first token's time with its estimate; true if the node has begun to be late.
+    pub(crate) fn answered(&self, target: Target, expected: Span, took: Span, now: Time) -> bool {
+        let mut all = self.shared.late.write().unwrap_or_else(PoisonError::into_inner);
+        if took <= expected * LATE.0 + LATE.1 {
+            all.remove(&target.node);
+            return false;
         }
-        if flights.len() >= MAX_FLIGHTS / 2 {
-            flights.retain(|_, flight| flight.expires > now);
-        }
-        while flights.len() >= MAX_FLIGHTS {
-            flights.pop_first();
-        }
-        flights.insert(id, flight);
-        id
+        let ms = took.as_ms() - expected.as_ms();
+        let late = all.entry(target.node).or_insert(Late { count: 0, ms, at: now });
+        *late = Late { count: late.count.saturating_add(1), ms: ms.min(2.0 * late.ms), at: now };
+        late.count == LATE_IN_A_ROW
     }
 
-    /// Drops the flights of a life of a node.
-    pub(crate) fn drop_flights(&self, node: &NodeId, incarnation: Incarnation) {
-        self.flights().retain(|_, f| f.node != *node || f.incarnation != incarnation);
-    }
-
-    /// Calls `each` with every flight that still counts at `now`.
-    pub(crate) fn each_flight(&self, now: Time, mut each: impl FnMut(&Flight)) {
-        let flights = self.shared.flights.read().unwrap_or_else(PoisonError::into_inner);
-        flights.values().filter(|flight| flight.expires > now).for_each(&mut each);
-    }
-
-    /// Counts a placement at once, before its target reports it: its uncached tokens weigh on the
-    /// target's queue until a heartbeat contains them, and its prefix counts as being computed
-    /// there. `prefix` is the prompt's names per 16 tokens. Keep the guard while the request
-    /// waits; see [`InFlight`].
-    pub fn placed(&self, placed: &Placed, prefix: &[PrefixHash], now: Time) -> InFlight {
-        self.shared.turns.fetch_add(1, Ordering::Relaxed);
-        let (target, estimate) = (placed.plan.prefill, placed.plan.estimate);
-        let wait = f64::from(estimate.queue_ms.max(estimate.onboard_ms));
-        let takes = Span::from_ms(wait + f64::from(estimate.prefill_ms));
-        let flight = Flight {
-            node: target.node,
-            incarnation: target.incarnation,
-            engine: target.engine,
-            storage: None,
-            skipped: 0,
-            granules: crate::index::granules(prefix).into(),
-            tokens: estimate.computed_tokens,
-            placed: now,
-            done: now + takes,
-            expires: now + takes + self.params().forgotten_after,
-            own: true,
-        };
-        let id = self.add_flight(now, flight);
-        InFlight { loads: self.clone(), id: Some(id) }
-    }
-}
-
-/// A placement that is counted. Tell [`InFlight::started`] when its first token is about to come;
-/// dropped before that, the placement is taken back as if it had never been.
-#[derive(Debug)]
-pub struct InFlight {
-    loads: Loads,
-    id: Option<u64>,
-}
-
-impl InFlight {
-    /// The prefill is done: the target's queue is free of it, and its prefix counts as cached there
-    /// for a moment ([`Params::linger`]), until the target's events have arrived.
-    pub fn started(mut self, now: Time) {
-        let linger = self.loads.params().linger;
-        let Some(id) = self.id.take() else { return };
-        let mut flights = self.loads.flights();
-        let Some(flight) = flights.get_mut(&id) else { return };
-        if flight.granules.is_empty() {
-            flights.remove(&id); // too short to be found in an index: nobody waits for its blocks
-        } else {
-            flight.tokens = 0;
-            flight.own = false;
-            flight.done = now;
-            flight.expires = now + linger;
-        }
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        if let Some(id) = self.id {
-            self.loads.flights().remove(&id);
-        }
+    /// The delay to expect of a node beyond what its own reports imply. It bounds the harm of one that
+    /// claims blocks or a speed that it does not have.
+    pub fn late_ms(&self, node: &NodeId, now: Time) -> f64 {
+        let all = self.shared.late.read().unwrap_or_else(PoisonError::into_inner);
+        let late = all.get(node).filter(|late| late.count >= LATE_IN_A_ROW);
+        late.map_or(0.0, |late| {
+            late.ms * 0.5f64.powf(now.since(late.at).as_ms() / LATE_HALVES.as_ms())
+        })
     }
 }

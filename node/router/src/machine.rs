@@ -2,8 +2,8 @@
 
 use crate::buggify::Buggify;
 use crate::index::{IndexReader, Writer};
-use crate::loads::{Flight, Loads, Path};
-use crate::origin::{Agreement, Origin, granule_of};
+use crate::loads::{Loads, Path};
+use crate::origin::{Agreement, Origin};
 use crate::own::Own;
 use crate::{Params, snapshot};
 use protocol::event::{
@@ -12,6 +12,7 @@ use protocol::event::{
 };
 use protocol::id::{Incarnation, NodeId};
 use protocol::machine::Machine;
+use protocol::plan::Announcement;
 use protocol::time::{Span, Time};
 use protocol::wire;
 use std::collections::BTreeMap;
@@ -65,6 +66,13 @@ pub enum In {
     },
     /// A member's state or load.
     Member(Box<MemberView>),
+    /// Another node has placed prompts.
+    Placed {
+        /// Who.
+        by: NodeId,
+        /// Which, and where.
+        placed: Vec<Announcement>,
+    },
     /// A measurement of the way from here to a node.
     Path {
         /// The node.
@@ -233,6 +241,17 @@ impl Router {
         self.origins.get(node).map(|origin| (origin.incarnation, origin.seq, origin.digest()))
     }
 
+    /// Applies changes that come from their origin directly, for use as a central router or a library.
+    pub fn apply(&mut self, node: NodeId, incarnation: Incarnation, runs: &[EventRun]) {
+        if self.live_in(node, incarnation).is_some()
+            && let Some(origin) = self.origins.get_mut(&node)
+            && runs.iter().filter(|run| origin.apply(&mut self.writer, &node, run)).count() > 0
+        {
+            origin.publish(&mut self.writer, node);
+        }
+        self.writer.report();
+    }
+
     /// Makes room for `incarnation` of a node: an older life goes. `None` when the node is in a
     /// newer one (or in another with an equal counter), or there are too many nodes.
     fn live_in(&mut self, node: NodeId, incarnation: Incarnation) -> Option<()> {
@@ -258,7 +277,7 @@ impl Router {
     fn drop_origin(&mut self, node: &NodeId) {
         if let Some(origin) = self.origins.remove(node) {
             origin.retire(&mut self.writer);
-            self.loads.drop_flights(node, origin.incarnation);
+            self.loads.flights_mut().forget(node, origin.incarnation);
         }
     }
 
@@ -296,38 +315,9 @@ impl Router {
         origin.link = batch.link();
         origin.said = batch.digest;
         self.stats.batches += 1;
-        for run in &runs {
-            self.announce(now, node, batch.incarnation, run);
-        }
         if !confirms {
             self.compare(now, node, outbox);
         }
-    }
-
-    /// Remembers a prefill under way.
-    fn announce(&self, now: Time, node: NodeId, incarnation: Incarnation, run: &EventRun) {
-        let EventRun::Computing { storage, engine, eta, first, hashes } = run else {
-            return;
-        };
-        let Some(granule) = granule_of(*first) else {
-            return;
-        };
-        let params = self.loads.params();
-        let done = now + Span(eta.0.min(params.forgotten_after.0));
-        let flight = Flight {
-            node,
-            incarnation,
-            engine: *engine,
-            storage: Some(*storage),
-            skipped: usize::from(granule) - 1,
-            granules: hashes.as_slice().into(),
-            tokens: 0,
-            placed: now,
-            done,
-            expires: done + params.linger,
-            own: false,
-        };
-        self.loads.add_flight(now, flight);
     }
 
     /// Compares our set of an origin with what it says it holds.
@@ -442,6 +432,7 @@ impl Machine for Router {
                 self.path(node, Path { rtt_ms, bytes_s, reachable });
                 return;
             }
+            In::Placed { by, placed } => return self.loads.announced(now, by, placed),
             In::Link(node, true) => self.loads.trust(&node),
             In::Link(node, false) => {
                 if let Some(known) = self.loads.node(&node) {

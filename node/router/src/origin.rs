@@ -161,7 +161,6 @@ impl Origin {
     }
 
     /// Applies a run of changes. True when a lane was made, which [`Self::publish`] must show.
-    /// Announcements of prefills under way are not entries and change nothing here.
     pub(crate) fn apply(&mut self, writer: &mut Writer, node: &NodeId, run: &EventRun) -> bool {
         match run {
             EventRun::Stored { storage, holder, first, hashes } => {

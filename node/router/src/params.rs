@@ -13,6 +13,8 @@ pub struct Params {
     /// μ: price of a millisecond of engine time. At 0.5 a prompt waits for a busy holder up to
     /// half as long again as computing the prefix elsewhere would take.
     pub gpu_weight: f64,
+    /// ν: price of a millisecond of prefill for each running answer that it delays.
+    pub delay_weight: f64,
     /// Prefill rate in tokens per second where nobody has measured one.
     pub prefill_tokens_s: f64,
     /// Milliseconds per decode step where nobody has measured one.
@@ -53,6 +55,7 @@ impl Default for Params {
         Self {
             decode_weight: 0.05,
             gpu_weight: 0.5,
+            delay_weight: 0.05,
             prefill_tokens_s: 1_000.0,
             decode_ms: 20.0,
             bandwidth_bytes_s: 100e6,

@@ -1,36 +1,44 @@
 //! For one prompt: what each node has of it, and what is on its way to each node.
 
 use crate::index::{IndexReader, Run};
-use crate::loads::{Flight, Loads, Node};
+use crate::loads::{Loads, Node};
 use protocol::block::StorageId;
 use protocol::event::Holder;
 use protocol::hash::PrefixHash;
-use protocol::id::{EngineId, NodeId};
+use protocol::id::{NodeId, Target};
 use protocol::time::Time;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// What one node has of the prompt. All lengths are in granules.
 #[derive(Default)]
 pub(crate) struct Holding {
     runs: Vec<Run>,
+    /// In the order in which they were placed.
     flights: Vec<Underway>,
 }
 
 /// A prefill that is under way on a node.
-struct Underway {
-    flight: Flight,
-    granules: u32,
-}
-
-/// Placements of this node that a target has not reported yet.
-#[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub(crate) struct Pending {
-    pub(crate) tokens: f64,
-    pub(crate) requests: f64,
+#[derive(Clone, Copy)]
+pub(crate) struct Underway {
+    pub(crate) target: Target,
+    /// What it has in common with the prompt.
+    pub(crate) granules: u32,
+    /// Its own tokens.
+    pub(crate) cached: u32,
+    pub(crate) computed: u32,
+    pub(crate) placed: Time,
+    pub(crate) done: Time,
+    pub(crate) started: bool,
+    /// It was placed from here.
+    pub(crate) own: bool,
+    /// No heartbeat of its target contains it yet.
+    pub(crate) unreported: bool,
 }
 
 impl Holding {
-    fn longest(&self, node: &Node, holder: Holder, storage: StorageId) -> u32 {
+    /// In one of the node's tiers.
+    pub(crate) fn run(&self, node: &Node, holder: Holder, storage: StorageId) -> u32 {
         let of = |run: &&Run| {
             run.lane.holder == holder
                 && run.lane.storage == storage
@@ -39,57 +47,21 @@ impl Holding {
         self.runs.iter().filter(of).map(|run| run.granules).max().unwrap_or_default()
     }
 
-    /// In an engine's own pool.
-    pub(crate) fn engine(&self, node: &Node, engine: EngineId, storage: StorageId) -> u32 {
-        self.longest(node, Holder::Engine(engine), storage)
+    /// The longest run that peers can read, in whatever form.
+    pub(crate) fn lendable(&self) -> u32 {
+        let lent =
+            self.runs.iter().filter(|run| matches!(run.lane.holder, Holder::Dram | Holder::Nvme));
+        lent.map(|run| run.granules).max().unwrap_or_default()
     }
 
-    /// In the node's DRAM.
-    pub(crate) fn dram(&self, node: &Node, storage: StorageId) -> u32 {
-        self.longest(node, Holder::Dram, storage)
+    pub(crate) fn flights(&self, target: Target) -> impl Iterator<Item = &Underway> {
+        self.flights.iter().filter(move |flight| flight.target == target)
     }
 
-    /// On the node's NVMe.
-    pub(crate) fn nvme(&self, node: &Node, storage: StorageId) -> u32 {
-        self.longest(node, Holder::Nvme, storage)
-    }
-
-    /// What an engine is about to have, and when: the longest, and of equal ones the first.
-    pub(crate) fn computing(
-        &self,
-        node: &Node,
-        engine: EngineId,
-        storage: StorageId,
-        now: Time,
-    ) -> (u32, Time) {
-        let announced = (self.longest(node, Holder::Computing(engine), storage), now);
-        let fits = |under: &&Underway| {
-            under.flight.engine == engine
-                && under.flight.incarnation == node.view.incarnation
-                && under.flight.storage.is_none_or(|form| form == storage)
-        };
-        let flights = self.flights.iter().filter(fits);
-        flights
-            .map(|under| (under.granules, under.flight.done))
-            .chain([announced])
-            .max_by_key(|(granules, done)| (*granules, std::cmp::Reverse(*done)))
-            .unwrap_or(announced)
-    }
-
-    /// What this node placed on an engine and the engine's reports do not contain yet.
-    pub(crate) fn pending(&self, node: &Node, engine: EngineId, loads: &Loads) -> Pending {
-        let params = loads.params();
-        let counts = |under: &&Underway| {
-            let flight = &under.flight;
-            flight.own
-                && flight.engine == engine
-                && flight.incarnation == node.view.incarnation
-                && node.heard < flight.placed + params.covered_after
-        };
-        self.flights.iter().filter(counts).fold(Pending::default(), |sum, under| Pending {
-            tokens: sum.tokens + f64::from(under.flight.tokens),
-            requests: sum.requests + 1.0,
-        })
+    /// What an engine is about to have: the longest, and of equal ones the first.
+    pub(crate) fn computing(&self, target: Target) -> Option<&Underway> {
+        let common = self.flights(target).filter(|flight| flight.granules > 0);
+        common.max_by_key(|flight| (flight.granules, Reverse(flight.done)))
     }
 }
 
@@ -113,13 +85,26 @@ impl Board {
         for run in runs {
             nodes.entry(run.lane.node).or_default().runs.push(run);
         }
-        loads.each_flight(now, |flight| {
-            let granules = u32::try_from(flight.covers(prompt)).unwrap_or(u32::MAX);
-            if granules > 0 || flight.own {
-                let under = Underway { flight: flight.clone(), granules };
-                nodes.entry(flight.node).or_default().flights.push(under);
+        let (members, covered_after) = (loads.nodes(), loads.params().covered_after);
+        for (flight, own) in loads.flights().at(now) {
+            let (what, granules) = (&flight.what, flight.covers(prompt) as u32);
+            let heard = members.get(&what.target.node).map(|node| node.heard);
+            let unreported = heard.is_some_and(|heard| heard < flight.placed + covered_after);
+            if granules > 0 || unreported {
+                nodes.entry(what.target.node).or_default().flights.push(Underway {
+                    target: what.target,
+                    granules,
+                    cached: what.cached,
+                    computed: what.computed,
+                    placed: flight.placed,
+                    done: flight.done,
+                    started: flight.started,
+                    own,
+                    unreported,
+                });
             }
-        });
+        }
+        nodes.values_mut().for_each(|holding| holding.flights.sort_by_key(|flight| flight.placed));
         Self { nodes, none: Holding::default() }
     }
 

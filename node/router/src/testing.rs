@@ -2,14 +2,14 @@
 
 use crate::machine::{Config, In, Out, Router};
 use crate::mix::mix;
-use crate::{IndexReader, Loads, Params, Policy, Query, index};
+use crate::{Explanation, IndexReader, Loads, Params, Policy, Prices, Query, index};
 use protocol::block::StorageId;
 use protocol::card::BlobDigest;
 use protocol::event::*;
 use protocol::hash::PrefixHash;
 use protocol::id::{EngineId, Incarnation, NodeId};
 use protocol::machine::Machine;
-use protocol::plan::Placed;
+use protocol::plan::{EngineProfile, Needs, Placed, Role};
 use protocol::prompt::Refusal;
 use protocol::sign::Keypair;
 use protocol::time::{Span, Time};
@@ -69,6 +69,7 @@ pub(crate) fn view(n: u8) -> MemberView {
         version: None,
         contact: Contact::default(),
         engines: vec![report()],
+        profile: protocol::plan::Profile::default(),
         owed_bytes: 0,
         blocks: [0; 3],
     }
@@ -172,17 +173,38 @@ impl World {
         policy: Policy,
         seed: u64,
     ) -> Result<Placed, Refusal> {
-        crate::place(&self.index, &self.loads, &query(prompt, tokens), policy, seed, self.now)
+        self.prices(&query(prompt, tokens), policy).place(seed, None).map(|it| it.placed)
     }
 
-    /// Where [`Policy::Kv`] puts the prompt: node number and plan.
+    pub(crate) fn prices<'a>(&'a self, query: &Query<'a>, policy: Policy) -> Prices<'a> {
+        crate::price(&self.index, &self.loads, query, policy, self.now)
+    }
+
+    pub(crate) fn explain(&self, query: &Query<'_>) -> Explanation {
+        self.prices(query, Policy::KV).explain(0, None)
+    }
+
+    /// Gives node `n`'s engine a role, and a DRAM tier that blocks can pass through.
+    pub(crate) fn role(&mut self, n: u8, role: Role) {
+        let engine = EngineProfile { engine: EngineId(0), role, dram_blocks: 16_384 };
+        self.change(n, |view| view.profile.engines = vec![engine]);
+    }
+
+    /// Where [`Policy::KV`] puts the prompt: node number and plan.
     pub(crate) fn kv(&self, prompt: &[PrefixHash], tokens: u32, seed: u64) -> (u8, Placed) {
-        let placed = self.place(prompt, tokens, Policy::Kv, seed).unwrap();
+        let placed = self.place(prompt, tokens, Policy::KV, seed).unwrap();
         (placed.plan.prefill.node.0[0], placed)
     }
 }
 
 pub(crate) fn query(prompt: &[PrefixHash], tokens: u32) -> Query<'_> {
+    static NONE: Needs = Needs {
+        ttft_ms: None,
+        itl_ms: None,
+        refuse: false,
+        require: Vec::new(),
+        prefer: BTreeMap::new(),
+    };
     Query {
         routing: ROUTING,
         model: "m",
@@ -192,5 +214,11 @@ pub(crate) fn query(prompt: &[PrefixHash], tokens: u32) -> Query<'_> {
         session: None,
         me: node(0),
         avoid: &[],
+        needs: &NONE,
+        may_split: true,
     }
+}
+
+pub(crate) fn policy(name: &str) -> Policy {
+    name.parse().unwrap()
 }

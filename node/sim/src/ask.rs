@@ -1,7 +1,7 @@
 //! Drives [`Ask`], a request on its entry node.
 
 use crate::host::{Role, routing};
-use crate::mail::{Event, Timer};
+use crate::mail::{Event, Mail, Timer};
 use crate::net::{Kind, StreamId};
 use crate::rim::CONNECT_WITHIN;
 use crate::run::{Sink, Ticket};
@@ -12,8 +12,8 @@ use protocol::prompt::{Prompt, Refusal, StreamItem};
 use protocol::time::Span;
 use protocol::wire::handshake::VERSION;
 use protocol::wire::serve::{ServeAnswer, ServeAsk, ServeRequest};
-use wiring::request::Ask;
-use wiring::request::ask::{In, Out, Route};
+use wiring::request::ask::{In, Out};
+use wiring::request::{Ask, Route};
 
 /// Where the answers of an attempt come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,13 +38,14 @@ pub(crate) struct Asking {
     ask: Ask,
     reader: Reader,
     attempt: Option<Attempt>,
+    prefill: Option<Attempt>,
     started: bool,
     blocked: bool,
 }
 
 impl World {
     fn route(&self, only: Option<NodeId>) -> Route {
-        Route { routing: routing().id(), key: self.key.clone(), only }
+        Route { only, ..Route::new(routing().id(), self.key.clone()) }
     }
 
     fn asking(&mut self, h: usize, id: u64) -> Option<&mut Asking> {
@@ -59,9 +60,16 @@ impl World {
 
     /// A prompt arrives at its entry node.
     pub(crate) fn serve(&mut self, h: usize, prompt: Prompt) {
-        let (now, route, reader, mut out) =
+        self.refresh_central();
+        let (now, mut route, reader, mut out) =
             (self.now, self.route(None), Reader::Client(prompt.id), Vec::new());
+        route.may_split = self.version(h) == VERSION;
+        let external = self.external.clone();
         let Some(live) = self.live(h) else { return };
+        if let Some(policy) = external {
+            let question = live.requests.price(&prompt, &route, &[], now).question(&prompt, now);
+            route.chosen = question.and_then(|question| policy.choose(&question));
+        }
         let ask = Ask::start(live.requests.clone(), prompt, route, now, &mut out);
         self.begin_ask(h, ask, reader, out);
     }
@@ -79,7 +87,10 @@ impl World {
     fn begin_ask(&mut self, h: usize, ask: Ask, reader: Reader, out: Vec<Out>) {
         let Some(live) = self.live(h) else { return };
         let (id, deadline) = (live.next(), ask.deadline());
-        live.asks.insert(id, Asking { ask, reader, attempt: None, started: false, blocked: false });
+        live.asks.insert(
+            id,
+            Asking { ask, reader, attempt: None, prefill: None, started: false, blocked: false },
+        );
         if let Reader::Older(stream) = reader {
             live.roles.insert(stream, Role::OnBehalf(id));
         }
@@ -106,8 +117,11 @@ impl World {
 
     /// The connection for an attempt could not be made.
     pub(crate) fn unreached(&mut self, h: usize, id: u64, number: u64) {
-        if self.asking(h, id).is_some_and(|ask| ask.attempt == Some(Attempt::Nowhere(number))) {
+        let Some(asking) = self.asking(h, id) else { return };
+        if asking.attempt == Some(Attempt::Nowhere(number)) {
             self.ask_in(h, id, In::Lost);
+        } else if asking.prefill == Some(Attempt::Nowhere(number)) {
+            self.ask_in(h, id, In::Prefill(None));
         }
     }
 
@@ -119,7 +133,19 @@ impl World {
         for effect in out {
             match (effect, reader) {
                 (Out::Open(request), _) => self.open_attempt(h, id, *request),
-                (Out::Close, _) => self.close_attempt(h, id),
+                (Out::Close, _) => {
+                    let attempt = self.asking(h, id).and_then(|asking| asking.attempt.take());
+                    self.cancel(h, attempt);
+                }
+                (Out::Prefill(Some(request)), _) => self.open_prefill(h, id, *request),
+                (Out::Prefill(None), _) => {
+                    let attempt = self.asking(h, id).and_then(|asking| asking.prefill.take());
+                    self.cancel(h, attempt);
+                }
+                (Out::Announce(placed), _) if self.version(h) == VERSION => {
+                    self.mail(h, Mail::Gossip(Box::new(gossip::In::Placed(placed))));
+                }
+                (Out::Announce(_) | Out::Late(_), _) => {}
                 (Out::Answer(answer), _) => self.pass_on(h, id, reader, answer),
                 (Out::Setback(..), _) => self.watch.figures.replaced += 1,
                 (Out::Stuck, Reader::Client(request)) => self.client_cut_off(request),
@@ -148,7 +174,7 @@ impl World {
                 Ok(ticket) => Attempt::Here(ticket),
                 Err(answer) => return self.ask_in(h, id, In::Answer(answer)),
             },
-            false => self.forward(h, id, request, version),
+            false => self.forward(h, id, request, version, Role::Ask(id)),
         };
         self.asking(h, id).into_iter().for_each(|asking| asking.attempt = Some(attempt));
         if blocked {
@@ -156,25 +182,46 @@ impl World {
         }
     }
 
-    fn forward(&mut self, h: usize, id: u64, request: ServeRequest, version: u16) -> Attempt {
+    fn open_prefill(&mut self, h: usize, id: u64, request: ServeRequest) {
+        self.watch.figures.handoffs += 1;
+        let target = request.placed.plan.prefill.node;
+        let attempt = if self.hosts.get(h).is_some_and(|host| host.id == target) {
+            self.start_run(h, request, Sink::Prefill(id), false)
+                .map_or_else(|_| self.nowhere(h, id), Attempt::Here)
+        } else {
+            let version = self.agreed(h, &target);
+            self.forward(h, id, request, version, Role::Prefill(id))
+        };
+        self.asking(h, id).into_iter().for_each(|asking| asking.prefill = Some(attempt));
+    }
+
+    fn forward(
+        &mut self,
+        h: usize,
+        id: u64,
+        request: ServeRequest,
+        version: u16,
+        role: Role,
+    ) -> Attempt {
         let target = request.placed.plan.prefill.node;
         let (ask, mut bytes) = (ServeAsk { beginning: None, keep_as: None, request }, Vec::new());
         let encoded = ask.encode_onto(&mut bytes, version);
         let stream = encoded.ok().and_then(|()| self.open(h, Kind::Serve, &target, bytes));
-        let Some(live) = self.live(h) else { return Attempt::Nowhere(0) };
-        if let Some(stream) = stream {
-            live.roles.insert(stream, Role::Ask(id));
-            return Attempt::There(stream);
-        }
-        // A host that runs refuses at once; one that does not is waited for.
-        let number = live.next();
+        let Some((stream, live)) = stream.zip(self.live(h)) else { return self.nowhere(h, id) };
+        live.roles.insert(stream, role);
+        Attempt::There(stream)
+    }
+
+    /// A host that runs refuses at once; one that does not is waited for.
+    fn nowhere(&mut self, h: usize, id: u64) -> Attempt {
+        let number = self.live(h).map_or(0, |live| live.next());
         let after = self.fates.of("unreached").span(Span::millis(1), CONNECT_WITHIN);
         self.timer(h, after, Timer::Unreached(id, number));
         Attempt::Nowhere(number)
     }
 
-    fn close_attempt(&mut self, h: usize, id: u64) {
-        match self.asking(h, id).and_then(|asking| asking.attempt.take()) {
+    fn cancel(&mut self, h: usize, attempt: Option<Attempt>) {
+        match attempt {
             Some(Attempt::Here(ticket)) => self.run_in(h, ticket, wiring::request::run::In::Cancel),
             Some(Attempt::There(stream)) => self.reset_stream(h, stream),
             Some(Attempt::Nowhere(_)) | None => {}

@@ -45,7 +45,7 @@ pub const CHECKERS: [&str; 15] = [
 ];
 
 /// What a run measures.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Figures {
     pub(crate) asked: u64,
     pub(crate) served: u64,
@@ -53,6 +53,8 @@ pub(crate) struct Figures {
     pub(crate) vanished: u64,
     pub(crate) replaced: u64,
     pub(crate) resumed: u64,
+    pub(crate) handoffs: u64,
+    pub(crate) preemptions: u64,
     pub(crate) broken: u64,
     pub(crate) drains: u64,
     pub(crate) verified: u64,
@@ -86,38 +88,7 @@ impl Figures {
     fn new() -> Self {
         // Auto-sizing, so that no value is refused.
         let histogram = || Histogram::new(3).ok();
-        Self {
-            asked: 0,
-            served: 0,
-            failed: 0,
-            vanished: 0,
-            replaced: 0,
-            resumed: 0,
-            broken: 0,
-            drains: 0,
-            verified: 0,
-            corrupt: 0,
-            crashes: 0,
-            engine_deaths: 0,
-            freezes: 0,
-            cuts: 0,
-            twins_stopped: 0,
-            reborn: 0,
-            incompatible: 0,
-            false_deaths: 0,
-            false_removals: 0,
-            warm_expected: 0,
-            warm_found: 0,
-            stale_routes: 0,
-            placed: 0,
-            record_calls: 0,
-            records_safe: 0,
-            records_confirmed: 0,
-            converged_in: None,
-            ttft_us: histogram(),
-            noticed_ms: histogram(),
-            prompt: [0; 5],
-        }
+        Self { ttft_us: histogram(), noticed_ms: histogram(), ..Self::default() }
     }
 }
 

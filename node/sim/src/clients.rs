@@ -9,8 +9,9 @@ pub(crate) use agents::Agent;
 use crate::dice::Dice;
 use crate::host::{MODEL, VOCABULARY};
 use crate::mail::Event;
+use crate::samples::Samples;
 use crate::scenario::{Scenario, Workload};
-use crate::trace::TraceRequest;
+use crate::trace::Player;
 use crate::world::World;
 use protocol::block::{BlockClass, Claim};
 use protocol::controls::Controls;
@@ -31,6 +32,8 @@ const RETRY_AFTER: Span = Span::millis(300);
 pub(crate) struct Open {
     /// Whose turn it is; `None` for a trace's.
     pub(crate) agent: Option<usize>,
+    /// Which request of a trace it is.
+    pub(crate) traced: Option<usize>,
     /// Where it was asked, in which life.
     pub(crate) host: usize,
     pub(crate) life: u64,
@@ -44,8 +47,8 @@ pub(crate) struct Clients {
     pub(crate) workload: Workload,
     pub(crate) agents: Vec<Agent>,
     pub(crate) open: BTreeMap<RequestId, Open>,
-    pub(crate) trace: Vec<TraceRequest>,
-    pub(crate) trace_at: usize,
+    pub(crate) trace: Option<Player>,
+    pub(crate) samples: Option<Samples>,
     dice: Dice,
     last: u64,
 }
@@ -66,8 +69,8 @@ impl Clients {
             workload: scenario.workload.clone(),
             agents: Vec::new(),
             open: BTreeMap::new(),
-            trace: Vec::new(),
-            trace_at: 0,
+            trace: None,
+            samples: None,
             dice: Dice::new(seed, "clients"),
             last: 0,
         }
@@ -93,7 +96,11 @@ impl World {
         question: Question<'_>,
     ) -> Option<RequestId> {
         let up: Vec<usize> = self.up().into_iter().filter(|h| self.takes_requests(*h)).collect();
-        let h = at.filter(|h| up.contains(h)).or_else(|| self.clients.dice.pick(&up))?;
+        let entries =
+            up.get(..self.clients.workload.entry_nodes as usize).filter(|it| !it.is_empty());
+        let h = at
+            .filter(|h| up.contains(h))
+            .or_else(|| self.clients.dice.pick(entries.unwrap_or(&up)))?;
         let life = self.hosts.get(h)?.life;
         let now = self.now;
         self.clients.last += 1;
@@ -104,6 +111,7 @@ impl World {
         let penalised = self.version(h) > 5 && self.clients.last.is_multiple_of(4);
         let w = &self.clients.workload;
         let (priorities, slow, vanishing) = (w.priorities, w.slow_readers, w.vanishing);
+        let hidden = w.priorities_hidden;
         let dice = &mut self.clients.dice;
         let priority = match dice.share(priorities) {
             true => i32::try_from(dice.between(0, 10)).unwrap_or(5) - 5,
@@ -135,17 +143,21 @@ impl World {
             limits: Limits { max_tokens: question.max_tokens, stop_tokens: Vec::new() },
             constraint: None,
             hints: Hints {
-                priority,
+                priority: if hidden { 0 } else { priority },
                 osl: Some(question.max_tokens),
                 claims: claims.into_iter().collect(),
                 ..Hints::default()
             },
         };
         self.watch.asked(now, &prompt);
+        if let Some(samples) = self.clients.samples.as_mut().filter(|_| self.stormy) {
+            samples.asked(now, &prompt, priority);
+        }
         if let Some(after) = reader.leaves_after() {
             self.plan(now + after, Event::Reader(id));
         }
-        let open = Open { agent, host: h, life, asked_at: now, started: false, reader };
+        let open =
+            Open { agent, traced: None, host: h, life, asked_at: now, started: false, reader };
         self.clients.open.insert(id, open);
         let at = now + way_in(&mut self.clients.dice);
         self.plan_for(h, at, Event::Asked(Box::new(prompt)));
@@ -186,6 +198,7 @@ impl World {
     fn client_failed(&mut self, id: RequestId, after: Span, hopeless: bool) {
         let Some(open) = self.clients.open.remove(&id) else { return };
         self.watch.figures.failed += 1;
+        self.trace_ended(open.traced);
         if let Some(agent) = open.agent {
             self.agent_failed(agent, after, hopeless);
         }
@@ -195,6 +208,10 @@ impl World {
     pub(crate) fn client_item(&mut self, id: RequestId, item: StreamItem) {
         let now = self.now;
         self.watch.item(now, id, &item);
+        self.clients.samples.iter_mut().for_each(|samples| samples.item(now, id, &item));
+        if let (Some(policy), StreamItem::Finished(finish)) = (&self.external, &item) {
+            policy.observe(&router::external::Outcome::new(id, finish, now));
+        }
         let Some(open) = self.clients.open.get_mut(&id) else { return };
         match &item {
             StreamItem::Started(started) => {
@@ -216,6 +233,7 @@ impl World {
     fn client_served(&mut self, id: RequestId) {
         let Some(open) = self.clients.open.remove(&id) else { return };
         self.watch.figures.served += 1;
+        self.trace_ended(open.traced);
         if let Some(agent) = open.agent {
             let answer = self.watch.answer(&id);
             self.agent_served(agent, answer);

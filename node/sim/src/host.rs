@@ -14,6 +14,7 @@ use protocol::event::{Contact, EngineLoad};
 use protocol::hash::{HASH_VERSION, RoutingNamespace, Token};
 use protocol::id::{EngineId, Incarnation, NodeId};
 use protocol::op::{EngineSpec, LeaseId, OpId, ReadId};
+use protocol::plan::{EngineProfile, Profile};
 use protocol::sign::Keypair;
 use protocol::time::{Span, Time};
 use protocol::trust::{MemberCert, UnixTime, cluster_of};
@@ -39,6 +40,8 @@ pub(crate) enum Role {
     Gossip(usize),
     /// An attempt of this request runs there.
     Ask(u64),
+    /// The prompt of this request is computed there.
+    Prefill(u64),
     /// This attempt runs here.
     Run(Ticket),
     /// This request runs here for an entry node, in the last release's wire version.
@@ -148,8 +151,9 @@ pub(crate) struct Host {
 }
 
 /// Where a host is found.
-pub(crate) fn contact(host: usize) -> Contact {
-    Contact { cluster: vec![host.to_string()], http: format!("http://{host}"), site: "sim".into() }
+pub(crate) fn contact(scenario: &Scenario, host: usize) -> Contact {
+    let site = format!("s{:02}", scenario.network.site(host));
+    Contact { cluster: vec![host.to_string()], http: format!("http://{host}"), site }
 }
 
 /// The host that a contact names.
@@ -280,12 +284,14 @@ pub(crate) fn boot(
     let requests =
         Context::new((keypair.node(), incarnation), (index, loads), scenario.policy(), seed);
     let admission = router::admission::Queue::new(admission(scenario));
+    let gossip = gossip_config(scenario, keypair, (host, incarnation, seed));
     Ok(Live {
         gossip: gossip::Gossip::new(
             gossip::Config {
                 version,
                 level,
-                ..gossip_config(scenario, keypair, (host, incarnation, seed))
+                profile: gossip.profile.filter(|_| version == VERSION),
+                ..gossip
             },
             now,
         ),
@@ -319,16 +325,24 @@ fn gossip_config(
     keypair: &Keypair,
     (host, incarnation, seed): (usize, Incarnation, u64),
 ) -> gossip::Config {
-    let (issuer, cert, contact) = (issuer().node(), cert(keypair), contact(host));
+    let (issuer, cert, contact) = (issuer().node(), cert(keypair), contact(scenario, host));
     let config = gossip::Config::new(keypair.clone(), incarnation, cert, issuer, contact, seed);
     gossip::Config {
         buggify: scenario.cluster.buggify.then_some(seed),
+        profile: Some(profile(scenario, host)),
         level_after: Span::secs(scenario.cluster.level_after_s.into()),
         ..config
     }
 }
 
-fn params(scenario: &Scenario) -> router::Params {
+pub(crate) fn profile(scenario: &Scenario, host: usize) -> Profile {
+    let c = &scenario.cluster;
+    let role = c.roles.get(host).copied().unwrap_or_default();
+    let engine = |id| EngineProfile { engine: EngineId(id), role, dram_blocks: c.dram_slots };
+    Profile { engines: (0..c.engines).map(engine).collect(), ..Profile::default() }
+}
+
+pub(crate) fn params(scenario: &Scenario) -> router::Params {
     router::Params {
         bandwidth_bytes_s: scenario.network.bytes_s,
         rtt_ms: scenario.network.delay_max_us as f64 / 1e3,

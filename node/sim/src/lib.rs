@@ -15,6 +15,7 @@
 
 mod ask;
 mod blocks;
+mod central;
 mod check;
 mod clerks;
 mod clients;
@@ -32,6 +33,7 @@ mod records;
 mod report;
 mod rim;
 mod run;
+mod samples;
 mod scenario;
 mod settle;
 mod shrink;
@@ -44,7 +46,8 @@ mod world;
 pub use check::{CHECKERS, Violation};
 pub use plant::Plant;
 pub use report::Report;
+pub use samples::{Ceiling, Sample};
 pub use scenario::{Cluster, Faults, Network, Scenario, ScenarioError, Workload};
-pub use settle::{Options, run};
+pub use settle::{External, Options, run};
 pub use shrink::{Shrunk, shrink};
-pub use trace::{Trace, TraceError, TraceFit};
+pub use trace::{Player, Trace, TraceError, TraceFit, Turn};

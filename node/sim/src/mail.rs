@@ -64,7 +64,7 @@ pub(crate) enum Mail {
     DiskAnswer(Box<DiskEvent>, Option<(SlotRef, Vec<u8>)>),
     Granted(Box<Grant>),
     Refused(LeaseId, Refusal),
-    Admitted(Ticket, Result<(), Refusal>),
+    Decided(router::admission::Out),
     ReadGranted(ReadId, Vec<Readable>),
 }
 
@@ -80,7 +80,7 @@ impl Mail {
             Self::Engine(engine, ..) | Self::Copy(engine, ..) => Part::Engine(*engine),
             Self::Fetch(_) | Self::CancelFetch(_) => Part::Fetcher,
             Self::Disk(_) | Self::DiskAnswer(..) => Part::Disk,
-            Self::Granted(..) | Self::Refused(..) | Self::Admitted(..) | Self::ReadGranted(..) => {
+            Self::Granted(..) | Self::Refused(..) | Self::Decided(_) | Self::ReadGranted(..) => {
                 Part::Tasks
             }
         }
@@ -150,8 +150,8 @@ pub(crate) enum Event {
     Reader(RequestId),
     /// A clerk acts, or gives up on a node that is gone.
     Clerk(usize),
-    /// The next request of a trace.
-    Trace,
+    /// This request of a trace is due.
+    Trace(usize),
     /// Faults are drawn.
     Weather,
     /// A cut heals, or its connections run into their idle time.
@@ -185,7 +185,7 @@ impl Event {
             Self::Agent(agent) => ((*agent as u64) << 10) | 350,
             Self::Clerk(clerk) => ((*clerk as u64) << 10) | 355,
             Self::Reader(_) => 360,
-            Self::Trace => 361,
+            Self::Trace(_) => 361,
             Self::Weather => 362,
             Self::Heal { .. } => 363,
             Self::Idle { .. } => 364,

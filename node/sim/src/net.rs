@@ -124,7 +124,9 @@ pub(crate) struct Net {
     last: StreamId,
     cuts: BTreeMap<(usize, usize), u64>,
     cut_serial: u64,
-    uplinks: BTreeMap<usize, Time>,
+    /// Of hosts, and of sites (`true`).
+    uplinks: BTreeMap<(bool, usize), Time>,
+    pub(crate) wan_gossip_bytes: u64,
     bases: BTreeMap<(usize, usize), Span>,
     /// Bytes sent, by kind of stream: gossip, serve, blocks; and on the topic.
     pub(crate) bytes: [u64; 4],
@@ -149,20 +151,27 @@ impl Net {
             cuts: BTreeMap::new(),
             cut_serial: 0,
             uplinks: BTreeMap::new(),
+            wan_gossip_bytes: 0,
             bases: BTreeMap::new(),
             bytes: [0; 4],
             reached: BTreeMap::new(),
         }
     }
 
+    /// Whether two hosts lie in different sites.
+    pub(crate) fn is_far(&self, a: usize, b: usize) -> bool {
+        self.settings.site(a) != self.settings.site(b)
+    }
+
     /// One-way delay between two hosts, without what lies before it on the sender's wire.
     pub(crate) fn delay(&mut self, a: usize, b: usize) -> Span {
         let (low, high) = (self.settings.delay_min_us, self.settings.delay_max_us);
+        let wan = if self.is_far(a, b) { self.settings.wan_rtt_ms * 500_000 } else { 0 };
         let dice = &mut self.dice;
         let base = *self
             .bases
             .entry(pair(a, b))
-            .or_insert_with(|| Span(dice.between(low * 1000, (low + high) / 2 * 1000)));
+            .or_insert_with(|| Span(wan + dice.between(low * 1000, (low + high) / 2 * 1000)));
         Span(base.0 + self.dice.below((high - low) * 500 + 1))
     }
 
@@ -249,8 +258,13 @@ impl Net {
             Kind::Blocks => self.bytes.get_mut(2),
         };
         counter.into_iter().for_each(|counter| *counter += bytes);
+        let far = self.is_far(from, to);
+        self.wan_gossip_bytes += if far && stream.kind == Kind::Gossip { bytes } else { 0 };
         let sent = match stream.kind {
-            Kind::Blocks => self.transmit(now, from, bytes),
+            Kind::Blocks => self.transmit(now, (from, far), bytes),
+            Kind::Gossip | Kind::Serve if far => {
+                now + Span::from_ms(bytes as f64 / self.settings.wan_bytes_s * 1e3)
+            }
             // Control frames go between the packets of blocks.
             Kind::Gossip | Kind::Serve => now,
         };
@@ -262,10 +276,14 @@ impl Net {
         Some(at)
     }
 
-    /// When the last of `bytes` has left a host that sends one thing after the other.
-    fn transmit(&mut self, now: Time, host: usize, bytes: u64) -> Time {
-        let takes = Span::from_ms(bytes as f64 / self.settings.bytes_s * 1e3);
-        let free = self.uplinks.entry(host).or_default();
+    /// When the last of `bytes` has left a host, or its site, which sends one thing after the other.
+    fn transmit(&mut self, now: Time, (host, far): (usize, bool), bytes: u64) -> Time {
+        let (link, bytes_s) = match far {
+            true => (self.settings.site(host), self.settings.wan_bytes_s),
+            false => (host, self.settings.bytes_s),
+        };
+        let takes = Span::from_ms(bytes as f64 / bytes_s * 1e3);
+        let free = self.uplinks.entry((far, link)).or_default();
         *free = now.max(*free) + takes;
         *free
     }
@@ -340,7 +358,7 @@ impl Net {
             return known.iter().copied().collect();
         }
         let mut neighbours: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-        for (a, b) in self.gossip.keys() {
+        for (a, b) in self.gossip.keys().filter(|(a, b)| !self.is_far(*a, *b)) {
             neighbours.entry(*a).or_default().push(*b);
             neighbours.entry(*b).or_default().push(*a);
         }

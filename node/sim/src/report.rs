@@ -1,5 +1,6 @@
 //! What a run gives back.
 
+use crate::Sample;
 use crate::check::{Figures, Violation, Watch};
 use crate::world::World;
 use protocol::wire::handshake::VERSION;
@@ -26,6 +27,9 @@ pub struct Report {
     /// The last events before a violation.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub last_events: Vec<String>,
+    /// Every request of the safety phase, if [`crate::Options::samples`] asks for them.
+    #[serde(skip)]
+    pub samples: Vec<Sample>,
 }
 
 fn quantile(histogram: Option<&hdrhistogram::Histogram<u64>>, at: f64) -> f64 {
@@ -53,6 +57,8 @@ fn figures(world: &World) -> BTreeMap<String, f64> {
         ("clients_vanished", f.vanished),
         ("places_replaced", f.replaced),
         ("sequences_resumed", f.resumed),
+        ("handoffs", f.handoffs),
+        ("preemptions", f.preemptions),
         ("streams_broken", f.broken),
         ("drains", f.drains),
         ("blocks_fetched", f.verified),
@@ -85,6 +91,7 @@ fn figures(world: &World) -> BTreeMap<String, f64> {
         ("stale_routes_share", share(f.stale_routes, f.placed)),
         ("regret_share", regret.share()),
         ("gossip_bytes_s_per_node", gossip / seconds / nodes),
+        ("wan_gossip_bytes_s", world.net.wan_gossip_bytes as f64 / seconds),
         ("topic_bytes_s_per_node", topic / seconds / nodes),
         ("serve_bytes_s_per_node", serve / seconds / nodes),
         ("block_bytes_s_per_node", blocks / seconds / nodes),
@@ -110,6 +117,7 @@ impl Report {
             violations,
             figures: figures(world),
             last_events,
+            samples: world.clients.samples.iter().flat_map(|it| it.all.values().cloned()).collect(),
         }
     }
 

@@ -115,6 +115,7 @@ impl World {
                 self.tell_link(h, id, false);
             }
             Role::Ask(id) => self.ask_in(h, id, ask::In::Lost),
+            Role::Prefill(id) => self.ask_in(h, id, ask::In::Prefill(None)),
             Role::Run(ticket) => self.run_in(h, ticket, run::In::Cancel),
             Role::OnBehalf(id) => self.ask_in(h, id, ask::In::Cancel),
             Role::Fetch(op) => self.fetch_lost(h, op),
@@ -185,6 +186,10 @@ impl World {
             (Role::Ask(id), Frame::Data { head, .. }) => {
                 self.ask_in(h, id, decode(&head).map_or(ask::In::Lost, ask::In::Answer));
             }
+            (Role::Prefill(id), Frame::Data { head, .. }) => {
+                self.ask_in(h, id, ask::In::Prefill(decode(&head).ok()));
+            }
+            (Role::Prefill(id), Frame::Fin) => self.ask_in(h, id, ask::In::Prefill(None)),
             (Role::Fetch(op), Frame::Data { head, body }) => self.block_arrives(h, op, &head, body),
             (Role::Fetch(op), Frame::Fin) => self.fetch_ends(h, op, stream),
             (Role::Ask(id), Frame::Fin) => self.ask_in(h, id, ask::In::Lost),
@@ -206,7 +211,10 @@ impl World {
     }
 
     fn gossip_frame(&mut self, h: usize, peer: usize, bytes: &[u8]) {
-        let knows = |frame: &Direct| self.version(h) > 5 || !matches!(frame, Direct::Level(_));
+        let new = |frame: &Direct| {
+            matches!(frame, Direct::Level(_) | Direct::Profile(_) | Direct::Placed(_))
+        };
+        let knows = |frame: &Direct| self.version(h) > 5 || !new(frame);
         let Some(frame) = decode(bytes).ok().filter(knows) else {
             return self.watch.found("wire", h, "a frame between correct nodes cannot be decoded");
         };
@@ -348,7 +356,7 @@ impl World {
             };
             let known = gossip::In::Known {
                 cert: crate::host::cert(&host.keypair),
-                contact: contact(other),
+                contact: contact(&self.scenario, other),
             };
             self.mail(h, Mail::Gossip(Box::new(known)));
         }

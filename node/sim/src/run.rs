@@ -28,6 +28,8 @@ pub(crate) type Ticket = RequestId;
 pub(crate) enum Sink {
     /// To a request on this node.
     Ask(u64),
+    /// To a request on this node whose prompt it computes.
+    Prefill(u64),
     /// To the entry node.
     Stream(StreamId),
 }
@@ -116,8 +118,9 @@ impl World {
             key,
         };
         let run = Run::start(live.requests.clone(), request, engine, now, &mut out)?;
-        let ticket = run.ticket();
+        let (ticket, deadline) = (run.ticket(), run.deadline());
         live.runs.insert(ticket, Running { run, sink, arrived: now, job: None, blocked: false });
+        self.plan_run(h, ticket, deadline);
         self.run_out(h, ticket, out);
         Ok(ticket)
     }
@@ -126,15 +129,21 @@ impl World {
         let (now, mut out) = (self.now, Vec::new());
         let Some(running) = self.running(h, ticket) else { return };
         running.run.handle(now, input, &mut out);
-        if let Some(at) = running.run.deadline() {
-            self.plan_for(h, at, Event::Timer(Timer::Run(ticket)));
-        }
+        let deadline = running.run.deadline();
+        self.plan_run(h, ticket, deadline);
         self.run_out(h, ticket, out);
+    }
+
+    fn plan_run(&mut self, h: usize, ticket: Ticket, deadline: Option<Time>) {
+        deadline.into_iter().for_each(|at| self.plan_for(h, at, Event::Timer(Timer::Run(ticket))));
     }
 
     pub(crate) fn run_tick(&mut self, h: usize, ticket: Ticket) {
         let (now, mut out) = (self.now, Vec::new());
-        self.running(h, ticket).into_iter().for_each(|running| running.run.tick(now, &mut out));
+        let Some(running) = self.running(h, ticket) else { return };
+        running.run.tick(now, &mut out);
+        let deadline = running.run.deadline();
+        self.plan_run(h, ticket, deadline);
         self.run_out(h, ticket, out);
     }
 
@@ -161,6 +170,7 @@ impl World {
                 (Out::Enqueue(arrival), _) => {
                     self.mail(h, Mail::Admission(admission::In::Arrive(arrival)));
                 }
+                (Out::Queue(input), _) => self.mail(h, Mail::Admission(input)),
                 (Out::Leave(ticket), _) => {
                     self.mail(h, Mail::Admission(admission::In::Cancel(ticket)));
                 }
@@ -181,6 +191,9 @@ impl World {
                         .for_each(|job| self.tell_engine(h, engine, mock::In::Gone(job)));
                 }
                 (Out::Answer(answer), Sink::Ask(id)) => self.ask_in(h, id, ask::In::Answer(answer)),
+                (Out::Answer(answer), Sink::Prefill(id)) => {
+                    self.ask_in(h, id, ask::In::Prefill(Some(answer)));
+                }
                 (Out::Answer(answer), Sink::Stream(stream)) => self.answer(h, stream, &answer),
             }
         }
@@ -249,11 +262,7 @@ impl World {
         live.admission.handle(now, input, &mut out);
         for effect in self.plant_admission(h, out) {
             self.watch_admission_out(h, &effect);
-            let (ticket, answer) = match effect {
-                admission::Out::Admit(ticket) => (ticket, Ok(())),
-                admission::Out::Refuse(ticket, refusal) => (ticket, Err(refusal)),
-            };
-            self.mail(h, Mail::Admitted(ticket, answer));
+            self.mail(h, Mail::Decided(effect));
         }
     }
 }

@@ -8,6 +8,7 @@ mod tests;
 pub use faults::Faults;
 
 use protocol::hash::GRANULE;
+use protocol::plan::Role;
 use serde::{Deserialize, Serialize};
 
 /// A scenario. Every key has a default, so that a file says only what it changes.
@@ -23,9 +24,10 @@ pub struct Scenario {
     pub seconds: u32,
     /// Virtual seconds within which everything must come to rest afterwards (90).
     pub heal_seconds: u32,
-    /// Placement policy of every node: `kv`, `round-robin`, `random`, `power-of-two`,
-    /// `least-loaded`, `session` (`kv`).
+    /// Placement policy of every node (`kv`).
     pub policy: String,
+    /// All nodes place by one router that sees every block and every engine's step at once (false).
+    pub all_knowing: bool,
     /// The nodes.
     pub cluster: Cluster,
     /// What clients ask.
@@ -42,6 +44,8 @@ pub struct Scenario {
 pub struct Cluster {
     /// Engines per node (1).
     pub engines: u16,
+    /// Roles of the first nodes' engines; the others have `auto` (none).
+    pub roles: Vec<Role>,
     /// Tokens per block, a multiple of 16 (64).
     pub block_tokens: u32,
     /// Bytes per block, real ones in the simulated DRAM and disk (256).
@@ -87,6 +91,10 @@ pub struct Workload {
     pub system_tokens: u32,
     /// Tokens that a task or tool result adds, from 1 to twice this (160).
     pub turn_tokens: u32,
+    /// Share of tool results that have `long_tokens` instead (0).
+    pub long_results: f64,
+    /// Tokens of such a result (20000).
+    pub long_tokens: u32,
     /// Most tokens of an answer, from 1 to this (40).
     pub output_tokens: u32,
     /// Scales the pauses between turns: 1 is what was measured on coding agents, median 9 s (0.02).
@@ -95,6 +103,10 @@ pub struct Workload {
     pub pause_max_ms: u64,
     /// Share of requests with a priority from -5 to 5 (0.2).
     pub priorities: f64,
+    /// Requests do not tell the cluster their priority (false).
+    pub priorities_hidden: bool,
+    /// Clients ask only so many nodes; 0 is all (0).
+    pub entry_nodes: u32,
     /// Share of sessions that pin their system prompt for a few seconds (0.2).
     pub pins: f64,
     /// Share of requests whose reader takes 20 to 200 ms for each item (0).
@@ -109,6 +121,9 @@ pub struct Workload {
     pub trace_shrink: u32,
     /// At most so many requests of a trace (100000).
     pub trace_requests: u32,
+    /// Play so many of its sessions at once, each turn after the answer before it and the recorded
+    /// pause; 0 sends every request at its recorded time (0).
+    pub trace_sessions: u32,
 }
 
 /// The network without faults.
@@ -125,6 +140,18 @@ pub struct Network {
     pub topic_delay_max_ms: u64,
     /// A connection ends after so many seconds of silence (5).
     pub idle_s: u64,
+    /// Sites; the nodes belong to them in turn (1).
+    pub sites: u32,
+    /// Round trip between two sites, in milliseconds (50).
+    pub wan_rtt_ms: u64,
+    /// Bytes per second from a site to the others (12500000, which is 100 Mbit/s).
+    pub wan_bytes_s: f64,
+}
+
+impl Network {
+    pub(crate) fn site(&self, host: usize) -> usize {
+        host % self.sites.max(1) as usize
+    }
 }
 
 impl Default for Scenario {
@@ -134,6 +161,7 @@ impl Default for Scenario {
             seconds: 20,
             heal_seconds: 90,
             policy: router::Policy::default().name().to_owned(),
+            all_knowing: false,
             cluster: Cluster::default(),
             workload: Workload::default(),
             network: Network::default(),
@@ -146,6 +174,7 @@ impl Default for Cluster {
     fn default() -> Self {
         Self {
             engines: 1,
+            roles: Vec::new(),
             block_tokens: 64,
             block_bytes: 256,
             engine_slots: 512,
@@ -172,10 +201,14 @@ impl Default for Workload {
             sub_turns: 3,
             system_tokens: 1024,
             turn_tokens: 160,
+            long_results: 0.0,
+            long_tokens: 20_000,
             output_tokens: 40,
             pause_scale: 0.02,
             pause_max_ms: 5000,
             priorities: 0.2,
+            priorities_hidden: false,
+            entry_nodes: 0,
             pins: 0.2,
             slow_readers: 0.0,
             vanishing: 0.0,
@@ -183,6 +216,7 @@ impl Default for Workload {
             trace_time_scale: 1.0,
             trace_shrink: 1,
             trace_requests: 100_000,
+            trace_sessions: 0,
         }
     }
 }
@@ -195,6 +229,9 @@ impl Default for Network {
             bytes_s: 2e6,
             topic_delay_max_ms: 60,
             idle_s: 5,
+            sites: 1,
+            wan_rtt_ms: 50,
+            wan_bytes_s: 12.5e6,
         }
     }
 }
@@ -309,6 +346,9 @@ impl Scenario {
         let late = n.topic_delay_max_ms;
         within("network.topic_delay_max_ms", late, 0, 60_000, "0 to 60000")?;
         within("network.idle_s", n.idle_s, 1, 600, "1 to 600")?;
+        within("network.sites", n.sites, 1, 64, "1 to 64")?;
+        within("network.wan_rtt_ms", n.wan_rtt_ms, 0, 1000, "0 to 1000")?;
+        within("network.wan_bytes_s", n.wan_bytes_s, 1.0, 1e12, "1 to 1e12")?;
         self.faults.check(self.nodes)
     }
 
@@ -327,7 +367,9 @@ impl Scenario {
         within("workload.pause_scale", w.pause_scale, 0.0, 100.0, "0 to 100")?;
         within("workload.trace_time_scale", w.trace_time_scale, 0.0, 1e6, "0 to 1000000")?;
         within("workload.trace_shrink", w.trace_shrink, 1, 512, "1 to 512")?;
+        within("workload.long_tokens", w.long_tokens, 1, 1 << 20, "1 to 1048576")?;
         let shares = [
+            ("workload.long_results", w.long_results),
             ("workload.priorities", w.priorities),
             ("workload.pins", w.pins),
             ("workload.slow_readers", w.slow_readers),

@@ -1,19 +1,22 @@
 //! A run from beginning to end: safety, then liveness.
 
-use crate::clients::Question;
+use crate::clients;
 use crate::plant::{Plant, Planted};
 use crate::report::Report;
 use crate::scenario::{Scenario, ScenarioError};
 use crate::trace::Trace;
 use crate::world::World;
 use protocol::hash::Token;
+use protocol::id::Target;
 use protocol::time::{Span, Time};
+use router::external::{Outcome, Question};
+use std::sync::Arc;
 
 /// How often the cluster is asked whether it has come to rest.
 const LOOK_EVERY: Span = Span::millis(250);
 
 /// What a run may have besides a scenario and a seed.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Default)]
 pub struct Options<'a> {
     /// A recorded load, instead of generated agents.
     pub trace: Option<&'a Trace>,
@@ -21,6 +24,18 @@ pub struct Options<'a> {
     pub plant: Option<Plant>,
     /// Keep the last events for the report; costs time.
     pub keep_events: bool,
+    /// Keep what each client saw for the report.
+    pub samples: bool,
+    /// A policy that all nodes ask first.
+    pub external: Option<&'a Arc<dyn External>>,
+}
+
+/// A placement policy outside the simulator. Its answers take no virtual time.
+pub trait External: Send + Sync {
+    /// Where it wants a request; `None` leaves that to the scenario's policy.
+    fn choose(&self, question: &Question) -> Option<Target>;
+    /// A request has been answered.
+    fn observe(&self, outcome: &Outcome);
 }
 
 /// Runs a scenario.
@@ -31,6 +46,8 @@ pub fn run(scenario: &Scenario, seed: u64, options: &Options<'_>) -> Result<Repo
     scenario.check()?;
     let mut world = World::new(scenario, seed, Planted::new(options.plant, seed));
     world.keep_ring = options.keep_events;
+    world.clients.samples = options.samples.then(Default::default);
+    world.external = options.external.cloned();
     world.populate()?;
     match options.trace {
         Some(trace) => world.start_trace(trace),
@@ -79,8 +96,13 @@ impl World {
     fn probe(&mut self) {
         for h in self.up() {
             let tokens = (0..50).map(|n| Token(1 + (h as u32 * 100 + n) % 40_000)).collect();
-            let question =
-                Question { session: None, tokens, known: Vec::new(), max_tokens: 4, pinned: None };
+            let question = clients::Question {
+                session: None,
+                tokens,
+                known: Vec::new(),
+                max_tokens: 4,
+                pinned: None,
+            };
             self.ask(None, Some(h), question);
         }
         self.probe_records();

@@ -1,14 +1,16 @@
 //! Recorded loads. The caller reads the file; here its lines are parsed.
 //!
-//! Two formats, told apart by their first line; all are JSON lines, one value per line:
+//! Three formats, told apart by their first line. Two are JSON lines, one value per line:
 //! * **requests** (Mooncake's traces, and agentic ones in that form): `timestamp` (milliseconds from
 //!   the start), `input_length`, `output_length` (tokens), `hash_ids` (one number per 512 tokens of
-//!   the prompt; equal numbers after equal numbers mean equal text), optional `session_id`. Other keys
+//!   the prompt; equal numbers after equal numbers mean equal text), optional `session_id` and `think_ms` (the pause before it).
+//!   Other keys
 //!   are ignored.
 //! * **sessions**: `session`, `block_size` (tokens per number) and `reqs`, a list of requests with `t`
 //!   (seconds from the session's start), `i` and `o` (tokens in and out) and `h` (runs of numbers:
 //!   first, count). Numbers of different sessions are unrelated. Requests of sub-agents (without `h`)
-//!   are left out; sessions begin one after the other, a second apart.
+//!   are left out; sessions begin one after the other, a second apart. `w` is the pause in seconds.
+//! * **CSV**, as in Azure's LLM inference traces: see [`azure`].
 //!
 //! Times may also count from 1970, in seconds, milliseconds, microseconds or nanoseconds. The
 //! earliest is then the start.
@@ -16,12 +18,14 @@
 //! Text is not recorded: the tokens of a numbered piece are drawn from its number, so that equal
 //! numbers give equal tokens.
 
-use crate::clients::Question;
+mod azure;
+mod player;
+
+pub use player::{Player, Turn};
+
 use crate::dice::Dice;
 use crate::host::VOCABULARY;
-use crate::mail::Event;
 use crate::scenario::{Scenario, Workload};
-use crate::world::World;
 use protocol::hash::Token;
 use protocol::time::{Span, Time};
 use serde::Deserialize;
@@ -43,12 +47,17 @@ const UNITS: [(&str, f64); 4] =
 /// A trace that begins after this many seconds (the year 2001) counts from 1970.
 const ABSOLUTE_FROM_S: f64 = 1e9;
 
+/// The simulated nodes have found each other by then.
+const STARTS_AFTER: Span = Span::secs(2);
+
 /// A request of a trace.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct TraceRequest {
     /// From the start.
     pub(crate) at: Span,
     pub(crate) session: Option<String>,
+    /// From the end of the session's last answer, where that is recorded.
+    pub(crate) pause: Option<Span>,
     /// Numbers of its pieces, with the session's own number where they belong to it.
     pub(crate) pieces: Vec<(u64, u64)>,
     /// Tokens of a piece.
@@ -99,6 +108,7 @@ struct RequestLine {
     output_length: u32,
     hash_ids: Vec<u64>,
     session_id: Option<String>,
+    think_ms: Option<f64>,
 }
 
 #[derive(Deserialize)]
@@ -117,6 +127,7 @@ struct SessionRequest {
     #[serde(default)]
     o: u32,
     h: Option<Vec<(u64, u64)>>,
+    w: Option<f64>,
 }
 
 /// Refuses times and lengths that no recorder writes. Lines are counted from 0 here.
@@ -137,10 +148,21 @@ impl Trace {
     /// # Errors
     /// The first line that is none, and why.
     pub fn parse(text: &str) -> Result<Self, TraceError> {
+        let is_json = text.trim_start().starts_with(['{', '[']) || text.trim().is_empty();
+        let (mut trace, times) =
+            if is_json { Self::parse_lines(text)? } else { azure::parse(text)? };
+        if trace.requests.is_empty() {
+            return Err(TraceError { line: 1, what: "the trace contains no request".into() });
+        }
+        trace.rebase(&times);
+        trace.requests.sort_by_key(|request| request.at);
+        Ok(trace)
+    }
+
+    /// Also returns the time of each request as it is written.
+    fn parse_lines(text: &str) -> Result<(Self, Vec<f64>), TraceError> {
         let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
-        let mut trace = Self::default();
-        // The time of each request as written.
-        let mut times = Vec::new();
+        let (mut trace, mut times) = (Self::default(), Vec::new());
         for (position, (at, line)) in lines.enumerate() {
             let wrong =
                 |error: serde_json::Error| TraceError { line: at + 1, what: error.to_string() };
@@ -163,6 +185,7 @@ impl Trace {
                 trace.requests.push(TraceRequest {
                     at: Span::from_ms(request.timestamp),
                     session: request.session_id,
+                    pause: request.think_ms.map(Span::from_ms),
                     pieces: request.hash_ids.into_iter().map(|id| (0, id)).collect(),
                     piece: REQUEST_BLOCK,
                     input: request.input_length,
@@ -170,12 +193,7 @@ impl Trace {
                 });
             }
         }
-        if trace.requests.is_empty() {
-            return Err(TraceError { line: 1, what: "the trace contains no request".into() });
-        }
-        trace.rebase(&times);
-        trace.requests.sort_by_key(|request| request.at);
-        Ok(trace)
+        Ok((trace, times))
     }
 
     /// Makes times since 1970 count from the earliest of them.
@@ -199,7 +217,10 @@ impl Trace {
         let workload = &scenario.workload;
         let (taken, over) =
             self.requests.split_at(self.len().min(workload.trace_requests as usize));
-        let end = Time(0) + Span::secs(scenario.seconds.into());
+        // Sessions that are played one after the other have no time of their own.
+        let open_loop = workload.trace_sessions == 0;
+        let end =
+            if open_loop { Time(0) + Span::secs(scenario.seconds.into()) } else { Time(u64::MAX) };
         let (played, late) = taken.split_at(taken.partition_point(|r| due(workload, r) <= end));
         let too_long = |r: &&TraceRequest| r.input / workload.trace_shrink > limits(scenario, r).0;
         TraceFit {
@@ -227,6 +248,7 @@ impl Trace {
             self.requests.push(TraceRequest {
                 at: Span::from_ms(request.t * 1e3 + position as f64 * SESSION_EVERY_MS),
                 session: Some(session.session.clone()),
+                pause: request.w.map(|seconds| Span::from_ms(seconds * 1e3)),
                 pieces: pieces.collect(),
                 piece: session.block_size.max(1),
                 input: request.i,
@@ -274,37 +296,5 @@ fn limits(scenario: &Scenario, request: &TraceRequest) -> (u32, u32) {
 }
 
 fn due(workload: &Workload, request: &TraceRequest) -> Time {
-    Time(2_000_000_000) + Span::from_ms(request.at.as_ms() * workload.trace_time_scale)
-}
-
-impl World {
-    /// Begins to play the trace.
-    pub(crate) fn start_trace(&mut self, trace: &Trace) {
-        let most = self.scenario.workload.trace_requests as usize;
-        self.clients.trace = trace.requests.iter().take(most).cloned().collect();
-        self.plan_trace();
-    }
-
-    fn plan_trace(&mut self) {
-        if let Some(next) = self.clients.trace.get(self.clients.trace_at) {
-            let at = due(&self.scenario.workload, next);
-            self.plan(at, Event::Trace);
-        }
-    }
-
-    /// The next request of the trace is asked.
-    pub(crate) fn trace_asks(&mut self) {
-        if !self.stormy {
-            return;
-        }
-        let Some(request) = self.clients.trace.get(self.clients.trace_at).cloned() else { return };
-        self.clients.trace_at += 1;
-        let (room, max_tokens) = limits(&self.scenario, &request);
-        let mut tokens = tokens(&request, self.scenario.workload.trace_shrink);
-        tokens.truncate(room as usize);
-        let session = request.session.as_deref();
-        let question = Question { session, tokens, known: Vec::new(), max_tokens, pinned: None };
-        self.ask(None, None, question);
-        self.plan_trace();
-    }
+    Time::ZERO + STARTS_AFTER + Span::from_ms(request.at.as_ms() * workload.trace_time_scale)
 }

@@ -84,6 +84,9 @@ impl World {
         let Ok(mut live) = booted else {
             return self.watch.found("wire", h, "the node's state machines could not be rebuilt");
         };
+        if let Some(central) = &self.central {
+            live.requests = central.context((id, incarnation), self.scenario.policy(), seed);
+        }
         live.dram.careless = self.planted.is_careless();
         if let Some(host) = self.hosts.get_mut(h) {
             host.live = Some(live);
@@ -245,6 +248,10 @@ impl World {
 
     fn network_weather(&mut self) {
         let f = self.scenario.faults.clone();
+        if f.wan_cut_from_s > 0 && self.now.since(Time::ZERO) >= Span::secs(f.wan_cut_from_s.into())
+        {
+            self.cut_sites();
+        }
         if self.strikes("breaks", f.breaks_per_minute)
             && let Some((a, b)) = self.two_victims("breaks")
         {
@@ -278,6 +285,15 @@ impl World {
         }
         if self.strikes("forgeries", f.forgeries_per_minute) {
             self.forge();
+        }
+    }
+
+    fn cut_sites(&mut self) {
+        let (hosts, lasts) = (0..self.hosts.len(), Span::secs(self.scenario.seconds.into()));
+        for (a, b) in hosts.clone().flat_map(|a| hosts.clone().map(move |b| (a, b))) {
+            if self.net.is_far(a, b) && !self.net.is_cut(a, b) {
+                self.cut(a, b, lasts);
+            }
         }
     }
 

@@ -5,6 +5,8 @@
 //! one node race with each other as actors on threads do, and the mailboxes stay the queues that they
 //! really are.
 
+use crate::External;
+use crate::central::Central;
 use crate::check::Watch;
 use crate::clerks::Clerks;
 use crate::clients::Clients;
@@ -22,6 +24,7 @@ use protocol::hash::{RoutingKey, tenant_salt};
 use protocol::machine::Machine;
 use protocol::time::{Span, Time};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use wiring::request::{ask, run};
 use wiring::{Delivery, Effect, Input};
 
@@ -50,6 +53,8 @@ pub(crate) struct World {
     pub(crate) clerks: Clerks,
     pub(crate) watch: Watch,
     pub(crate) planted: Planted,
+    pub(crate) central: Option<Central>,
+    pub(crate) external: Option<Arc<dyn External>>,
     /// Delays inside nodes.
     pub(crate) local: Dice,
     /// Faults of the network, of nodes, of bytes.
@@ -85,6 +90,8 @@ impl World {
             clerks: Clerks::new(scenario, seed),
             watch: Watch::new(scenario),
             planted,
+            central: scenario.all_knowing.then(|| Central::new(scenario)),
+            external: None,
             local: Dice::new(seed, "local delays"),
             fates: Fates::new(seed),
             boots: Dice::new(seed, "boots"),
@@ -200,7 +207,7 @@ impl World {
             Event::Agent(agent) => self.agent_acts(agent),
             Event::Reader(request) => self.reader_acts(request),
             Event::Clerk(clerk) => self.clerk_acts(clerk),
-            Event::Trace => self.trace_asks(),
+            Event::Trace(request) => self.trace_asks(request),
             Event::Weather => self.weather(),
             Event::Heal { from, to, cut } => self.net.heal(from, to, cut),
             Event::Idle { from, to, cut } => self.cut_outlasts(from, to, cut),
@@ -244,7 +251,10 @@ impl World {
             Mail::DiskAnswer(event, bytes) => self.disk_answers(h, *event, bytes),
             Mail::Granted(grant) => self.lease_in(h, grant.lease, run::In::Leased(Ok(*grant))),
             Mail::Refused(lease, refusal) => self.lease_in(h, lease, run::In::Leased(Err(refusal))),
-            Mail::Admitted(ticket, answer) => self.run_in(h, ticket, run::In::Admitted(answer)),
+            Mail::Decided(decision) => {
+                let (ticket, input) = run::In::from_queue(decision);
+                self.run_in(h, ticket, input);
+            }
             Mail::ReadGranted(read, blocks) => self.read_granted(h, read, blocks),
         }
     }
@@ -375,6 +385,7 @@ impl World {
         for effect in out {
             for effect in self.plant_store_out(h, effect) {
                 self.watch_store_out(h, &effect);
+                self.tell_central(h, &effect);
                 self.deliver(h, Effect::Store(effect));
             }
         }

@@ -47,6 +47,7 @@ fn view(node: u8, state: MemberState, cards: &[&ModelCard]) -> (NodeId, MemberVi
         version: None,
         contact: Contact::default(),
         engines: cards.iter().map(engine).collect(),
+        profile: protocol::plan::Profile::default(),
         owed_bytes: 0,
         blocks: [0; 3],
     };

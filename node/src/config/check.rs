@@ -99,8 +99,13 @@ impl Config {
 
     fn check_choices(&self) -> Result<(), Fault> {
         let usage = |message: String, help: &str| Err(Fault::usage(message, help));
-        if let Err(error) = self.placement.policy.parse::<router::Policy>() {
-            return usage(error.to_string(), "choose one of the policies named above");
+        self.placement.check()?;
+        let (labels, taints) = (self.node.labels.clone(), self.node.taints.clone());
+        if !(protocol::plan::Profile { labels, taints, engines: Vec::new() }).fits() {
+            return usage(
+                "node.labels or node.taints is too long".into(),
+                "give at most 64 of each, with at most 256 bytes",
+            );
         }
         if !matches!(self.log.format.as_str(), "text" | "json") {
             return usage(

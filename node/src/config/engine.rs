@@ -47,6 +47,7 @@ impl TryFrom<String> for Kind {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct EngineConfig {
     pub(crate) kind: Kind,
+    pub(crate) role: protocol::plan::Role,
     /// Address of a server that runs already.
     pub(crate) url: String,
     /// Model; empty takes the kind's own.
@@ -75,6 +76,7 @@ impl Default for EngineConfig {
     fn default() -> Self {
         Self {
             kind: Kind::Embedded,
+            role: protocol::plan::Role::Auto,
             url: String::new(),
             model: String::new(),
             served_name: String::new(),

@@ -7,7 +7,7 @@ use crate::actors::engine::{Started, Starter};
 use crate::actors::shell::{Mail, Parts, Shell, Wired};
 use crate::catalog::{Catalog, Own};
 use crate::clock::Clock;
-use crate::config::Kind;
+use crate::config::{Kind, Spec};
 use crate::engines::Engines;
 use crate::fault::Fault;
 use crate::files::{read_secret, write_secret};
@@ -20,6 +20,7 @@ use crate::switchboard::{Machines, Switchboard};
 use protocol::block::StorageId;
 use protocol::machine::Machine;
 use protocol::op::EngineSpec;
+use protocol::plan::{EngineProfile, Profile};
 use protocol::time::Span;
 use ractor::{Actor, ActorRef};
 use std::collections::BTreeMap;
@@ -91,6 +92,7 @@ fn build_machines(
         u64::from_le_bytes(entropy()?),
     );
     config.issuing = membership.issuing();
+    config.profile = Some(profile(home, served));
     config.level = home.level;
     config.level_after = Span::secs(settings.level_after_s.into());
     config.batch_every = Span::millis(settings.batch_ms);
@@ -101,14 +103,32 @@ fn build_machines(
         params: placement_params(home),
         ..router::Config::new(home.node(), home.incarnation)
     });
-    let policy = home.config.placement.policy.parse().map_err(internal)?;
+    let policy = Spec::parse(&home.config.placement.policy)?.built_in;
     let seed = u64::from_le_bytes(entropy()?);
-    let requests = Context::new((home.node(), home.incarnation), (index, loads), policy, seed);
+    let mut requests = Context::new((home.node(), home.incarnation), (index, loads), policy, seed);
+    requests.shares.clone_from(&home.config.placement.shares);
     let gossip = gossip::Gossip::new(config, clock.now());
     let kept = actors::records::load(&home.records, Clock::unix()).map_err(record_fault)?;
     let config = state::Config::new(home.node(), home.incarnation);
     let state = state::State::new(config, clock.now(), kept);
     Ok((Built { gossip, router, store, state }, requests))
+}
+
+fn profile(home: &Home, served: &Served) -> Profile {
+    let engine = |spec: &EngineSpec| {
+        let dram = served.dram.get(&spec.storage.id()).filter(|_| spec.shares_kv());
+        let role = home.config.engine.0[usize::from(spec.engine.0)].role;
+        EngineProfile {
+            engine: spec.engine,
+            role,
+            dram_blocks: dram.map_or(0, |pool| pool.slots()),
+        }
+    };
+    Profile {
+        labels: home.config.node.labels.clone(),
+        taints: home.config.node.taints.clone(),
+        engines: served.engines.iter().map(|(first, _)| engine(first.engine.spec())).collect(),
+    }
 }
 
 /// A store for each storage namespace, and an empty one for a node without engines.
@@ -203,6 +223,8 @@ pub(super) async fn run(
     }
     let clock = Clock::start();
     home.config.warn();
+    let python =
+        crate::python::Policy::start(&home.config.placement, &home.config.node.data_dir).await?;
     let listeners = Listeners::bind(&home.config.http)?;
     let host = Arc::new(NodeHost::new());
     let transfer = bind_transfer(&home, &membership, host.clone())?;
@@ -241,6 +263,7 @@ pub(super) async fn run(
         board: board.clone(),
         roster,
         requests: Arc::new(requests),
+        python,
         dram: served.dram,
         engines,
         absent_engines: served.absent,

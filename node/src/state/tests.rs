@@ -105,6 +105,7 @@ fn join(parts: &mut [Part]) {
                 version: None,
                 contact: Default::default(),
                 engines: Vec::new(),
+                profile: protocol::plan::Profile::default(),
                 owed_bytes: 0,
                 blocks: [0; 3],
             };

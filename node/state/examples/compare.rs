@@ -35,6 +35,7 @@ fn member(n: u8) -> In {
         version: None,
         contact: Default::default(),
         engines: Vec::new(),
+        profile: protocol::plan::Profile::default(),
         owed_bytes: 0,
         blocks: [0; 3],
     }))

@@ -189,6 +189,7 @@ fn from_gossip(effect: gossip::Out) -> [Option<Delivery>; 3] {
         Out::Forget { node, incarnation } => {
             one(to_router(router::In::Forget { node, incarnation }))
         }
+        Out::Placed { by, placed } => one(to_router(router::In::Placed { by, placed })),
         Out::Member(view) => [
             Some(to_router(router::In::Member(view.clone()))),
             Some(Delivery::Local(Input::State(state::In::Member(view.clone())))),

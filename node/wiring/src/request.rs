@@ -1,11 +1,13 @@
 //! The path of a request. A request is a list of attempts: [`Ask`] opens them one after the other on
-//! the entry node, and [`Run`] carries each out on its serving node.
+//! the entry node, and [`Run`] carries each out on its serving node. Beside an attempt, another may
+//! compute its prompt on another node.
 //!
 //! There is one machine per request and per attempt. It runs in the request's own task, so tokens pass
 //! no mailbox.
 
 pub mod ask;
 mod crashes;
+mod prefills;
 pub mod run;
 #[cfg(test)]
 mod tests;
@@ -14,10 +16,40 @@ pub use ask::Ask;
 pub use run::Run;
 
 use crashes::Crashes;
-use protocol::id::{Incarnation, NodeId};
+use prefills::Prefills;
+use protocol::hash::RoutingKey;
+use protocol::id::{Incarnation, NodeId, Target, TenantId};
+use protocol::plan::Needs;
 use protocol::prompt::Prompt;
-use router::{IndexReader, Loads, Policy, Query};
+use protocol::time::Time;
+use router::admission::Share;
+use router::{IndexReader, Loads, Policy, Prices, Query};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Where a request may run.
+#[derive(Clone, Debug)]
+pub struct Route {
+    /// Digest of its model's routing namespace.
+    pub routing: [u8; 32],
+    /// The key of its prefix hashes.
+    pub key: RoutingKey,
+    /// On this node and no other (`nvext.target`).
+    pub only: Option<NodeId>,
+    /// Its labels and time targets.
+    pub needs: Needs,
+    /// Where an external policy wants its first attempt.
+    pub chosen: Option<Target>,
+    /// Its prefill may run on another engine than its decode.
+    pub may_split: bool,
+}
+
+impl Route {
+    /// Anywhere.
+    pub fn new(routing: [u8; 32], key: RoutingKey) -> Self {
+        Self { routing, key, only: None, needs: Needs::default(), chosen: None, may_split: true }
+    }
+}
 
 /// What the requests of one node share.
 #[derive(Debug)]
@@ -32,7 +64,10 @@ pub struct Context {
     pub loads: Loads,
     /// How this node places the requests that enter here.
     pub policy: Policy,
+    /// Percent of each engine here that tenants are guaranteed.
+    pub shares: BTreeMap<String, u8>,
     crashes: Crashes,
+    prefills: Prefills,
     seed: u64,
     numbers: AtomicU64,
 }
@@ -46,26 +81,47 @@ impl Context {
         seed: u64,
     ) -> Self {
         let (crashes, numbers) = (Crashes::default(), AtomicU64::new(0));
-        Self { me, incarnation, index, loads, policy, crashes, seed, numbers }
+        Self {
+            me,
+            incarnation,
+            index,
+            loads,
+            policy,
+            shares: BTreeMap::new(),
+            crashes,
+            prefills: Prefills::default(),
+            seed,
+            numbers,
+        }
     }
 
-    /// The router's question for a prompt of the model with this routing namespace.
-    pub fn query<'a>(
-        &self,
+    /// Prices a prompt on all engines but those of the nodes in `avoid`.
+    pub fn price<'a>(
+        &'a self,
         prompt: &'a Prompt,
-        routing: [u8; 32],
+        route: &'a Route,
         avoid: &'a [NodeId],
-    ) -> Query<'a> {
-        Query {
-            routing,
+        now: Time,
+    ) -> Prices<'a> {
+        let query = Query {
+            routing: route.routing,
             model: &prompt.model,
             prefix: &prompt.prefix,
             tokens: count(&prompt.tokens),
             osl: prompt.hints.osl,
             session: prompt.session.as_ref(),
+            needs: &route.needs,
             me: self.me,
             avoid,
-        }
+            may_split: route.may_split && prompt.limits.max_tokens > 1,
+        };
+        router::price(&self.index, &self.loads, &query, self.policy, now)
+    }
+
+    fn share(&self, tenant: &TenantId) -> Option<Share> {
+        let (tenant, (_, percent)) =
+            self.shares.iter().enumerate().find(|(_, (name, _))| **name == tenant.0)?;
+        Some(Share { tenant, percent: *percent })
     }
 
     /// A number that is used once in this incarnation.

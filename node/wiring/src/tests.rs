@@ -87,6 +87,7 @@ fn whoever_owns_records_hears_of_members() {
         version: None,
         contact: Contact::default(),
         engines: Vec::new(),
+        profile: protocol::plan::Profile::default(),
         owed_bytes: 0,
         blocks: [0; 3],
     });

@@ -261,6 +261,7 @@ fn a_member_is_a_target_in_its_life() {
         version: None,
         contact: Contact::default(),
         engines: Vec::new(),
+        profile: Profile::default(),
         owed_bytes: 0,
         blocks: [0; 3],
     };

@@ -2,6 +2,7 @@
 
 use crate::event::{Buckets, BucketsWanted, EventBatch, Heartbeat, Seq, Snapshot, Suspicion};
 use crate::id::{Incarnation, NodeId};
+use crate::plan::{Announcement, Profile};
 use crate::trust::MemberCert;
 use crate::wire::handshake::Hello;
 use crate::wire::state::StateFrame;
@@ -73,6 +74,10 @@ pub enum Direct {
     State(Box<StateFrame>),
     /// The level of the sender's site. Since version 6.
     Level(u16),
+    /// The sender's labels and roles. Since version 6.
+    Profile(Box<Profile>),
+    /// Prompts that the sender has just placed. Since version 6.
+    Placed(Vec<Announcement>),
 }
 
 /// A message on the site's gossipsub topic.

@@ -9,6 +9,7 @@ use crate::event::EngineLoad;
 use crate::hash::PrefixHash;
 use crate::plan::Placed;
 use crate::prompt::{Prompt, Refusal, StreamItem};
+use crate::time::Span;
 use crate::wire::{self, WireError, v5};
 use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
@@ -26,12 +27,14 @@ pub struct ServeRequest {
     pub resumed: u32,
     /// Engine crashes that earlier attempts were in.
     pub crashes: u8,
+    /// Its source is still computing the blocks: wait for them at most so long.
+    pub wait: Span,
 }
 
 impl ServeRequest {
     /// The first attempt of a request.
     pub fn first(prompt: Prompt, placed: Placed) -> Self {
-        Self { prompt, placed, bounced: false, resumed: 0, crashes: 0 }
+        Self { prompt, placed, bounced: false, resumed: 0, crashes: 0, wait: Span::ZERO }
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) struct ServeRequest {
 }
 
 pub(super) fn downgrade(request: &serve::ServeRequest) -> Result<ServeRequest, WireError> {
-    let serve::ServeRequest { prompt, placed, bounced, resumed, crashes: _ } = request.clone();
+    let serve::ServeRequest { prompt, placed, bounced, resumed, .. } = request.clone();
     // The answer so far becomes a part of the prompt, which only a grammar would notice.
     if prompt.controls.version() > VERSION || resumed > 0 && prompt.constraint.is_some() {
         return Err(WireError::TooNew(VERSION));

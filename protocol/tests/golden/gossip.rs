@@ -5,7 +5,10 @@ use crate::values::{
     ann, batch, bob, buckets, cert, heartbeat, hello, life, runs, snapshot, wanted,
 };
 use protocol::event::{EventRun, Holder, Seq, Suspicion};
-use protocol::id::EngineId;
+use protocol::hash::PrefixHash;
+use protocol::id::{EngineId, Target};
+use protocol::plan::{Announcement, EngineProfile, Profile, Role};
+use protocol::time::Span;
 use protocol::wire::gossip::{Direct, Published};
 use protocol::wire::state::StateFrame;
 
@@ -44,6 +47,19 @@ pub(crate) fn cases() -> Vec<Case> {
 
 fn direct() -> Vec<(&'static str, Direct)> {
     let (origin, incarnation) = (ann().node(), life());
+    let engine = EngineId(1);
+    let profile = Profile {
+        labels: vec!["rack=a".into()],
+        taints: vec!["batch".into()],
+        engines: vec![EngineProfile { engine, role: Role::Prefill, dram_blocks: 4096 }],
+    };
+    let placed = Announcement {
+        target: Target { node: bob(), incarnation, engine, dp_rank: 0 },
+        cached: 640,
+        computed: 100,
+        eta: Span::millis(30),
+        hashes: vec![PrefixHash(7)],
+    };
     vec![
         ("hello", Direct::Hello(Box::new(hello()))),
         ("members", Direct::Members(vec![cert(ann().node()), cert(bob())])),
@@ -62,5 +78,7 @@ fn direct() -> Vec<(&'static str, Direct)> {
         ("buckets", Direct::Buckets(Box::new(buckets()))),
         ("state", Direct::State(Box::new(StateFrame::Kept { op: 7 }))),
         ("level", Direct::Level(6)),
+        ("profile", Direct::Profile(Box::new(profile))),
+        ("placed", Direct::Placed(vec![placed])),
     ]
 }

@@ -137,12 +137,14 @@ impl Bench {
         std::fs::set_permissions(self.file(name, content), mode).unwrap();
     }
 
-    /// Starts a node with the mock engine and the data folder `data`.
+    /// Starts a node with the data folder `data`, and the mock engine unless the file lists engines.
     pub(crate) async fn start(&self, flags: &str, config: impl AsRef<[u8]>) -> Running {
         let (http, cluster) = ports();
+        let listed = String::from_utf8_lossy(config.as_ref()).contains("[[engine]]");
+        let engine = if listed { "" } else { "--engine mock" };
         self.file("node.toml", config);
         let process = self.spawn(&format!(
-            "start --engine mock --config node.toml --data-dir data --http 127.0.0.1:{http} \
+            "start {engine} --config node.toml --data-dir data --http 127.0.0.1:{http} \
              --listen 127.0.0.1:{cluster} {flags}"
         ));
         Running { process: process.ready().await, http, cluster }

@@ -33,7 +33,7 @@ fn table() -> BTreeMap<&'static str, Vec<&'static str>> {
         ("transfer", vec!["protocol", "kernels"]),
         ("engine", vec!["protocol", "kernels", "model", "batch"]),
         ("frontend", vec!["protocol", "model"]),
-        ("load", vec!["protocol"]),
+        ("load", vec!["protocol", "sim"]),
         ("dynamo-node", all.clone()),
         ("e2e", all),
     ])

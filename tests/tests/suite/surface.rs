@@ -48,9 +48,11 @@ async fn status_has_the_documented_shape() {
             "http",
             "id",
             "incarnation",
+            "labels",
             "path",
             "site",
             "state",
+            "taints",
             "wire",
         ];
         assert_eq!(keys(node), expected);
@@ -61,7 +63,7 @@ async fn status_has_the_documented_shape() {
         assert_eq!(node["http"], cluster.fleet.node(position).http());
         let engines = node["engines"].as_array().unwrap();
         assert_eq!(engines.len(), 1);
-        assert_eq!(keys(&engines[0]), ["load", "model", "name"]);
+        assert_eq!(keys(&engines[0]), ["load", "model", "name", "role"]);
         assert_eq!(engines[0]["model"], cluster.model.as_str());
         assert!(engines[0]["load"]["total_blocks"].as_u64().unwrap() > 0);
     }

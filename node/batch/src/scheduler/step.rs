@@ -12,7 +12,7 @@ use protocol::time::Time;
 enum Next {
     Step,
     /// Nobody can go on: all lack slots and were told repeatedly that there are none. The youngest
-    /// has to end so that the others get its slots.
+    /// of the lowest priority has to end so that the others get its slots.
     Stuck(Place),
     Idle,
 }
@@ -67,7 +67,7 @@ impl<C: Compute> Scheduler<C> {
         for (place, entry) in &mut self.running {
             let sequence = &mut entry.0;
             match sequence.pause(now) {
-                Some(Pause::Stuck) => stuck.push((place.arrived, *place)),
+                Some(Pause::Stuck) => stuck.push(*place),
                 Some(_) => {}
                 None if sequence.is_prefilling() => {
                     prompts.push(Prompt {
@@ -85,8 +85,8 @@ impl<C: Compute> Scheduler<C> {
             }
         }
         if decoding == 0 && prompts.is_empty() {
-            let youngest = stuck.iter().max().filter(|_| stuck.len() == running);
-            return youngest.map_or(Next::Idle, |(_, place)| Next::Stuck(*place));
+            let last = stuck.last().filter(|_| stuck.len() == running);
+            return last.map_or(Next::Idle, |place| Next::Stuck(*place));
         }
         let room = (self.config.max_batched_tokens as usize).saturating_sub(decoding);
         for (index, tokens) in self.shares.deal(&prompts, decoding > 0, room, &self.compute.costs())

@@ -26,9 +26,7 @@ use protocol::prompt::PromptSources;
 use serde_json::{Value, json};
 use socket::Peer;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 use std::io;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use tokio::runtime::Handle;
@@ -39,24 +37,6 @@ const STAGING_BYTES_MAX: u64 = 1 << 30;
 const STAGING_BLOCKS_MIN: u32 = 4;
 /// Threads that copy and hash.
 const COPIERS: usize = 4;
-
-macro_rules! package {
-    ($($file:literal),*) => {
-        [$(($file, include_str!(concat!("../../../../python/dynamo_node/", $file)))),*]
-    };
-}
-const PACKAGE: [(&str, &str); 5] =
-    package!("__init__.py", "link.py", "scheduler.py", "vllm.py", "worker.py");
-
-/// Writes the Python package below `folder`; returns a `PYTHONPATH` that has it before `inherited`.
-pub(super) fn install(folder: &Path, inherited: Option<OsString>) -> io::Result<OsString> {
-    let package = folder.join("python/dynamo_node");
-    std::fs::create_dir_all(&package)?;
-    PACKAGE.iter().try_for_each(|(file, text)| std::fs::write(package.join(file), text))?;
-    let paths =
-        [folder.join("python").into()].into_iter().chain(inherited.filter(|it| !it.is_empty()));
-    Ok(paths.collect::<Vec<OsString>>().join(":".as_ref()))
-}
 
 /// The warning for an engine that runs without the connector.
 pub(super) fn unshared(why: &str) -> String {

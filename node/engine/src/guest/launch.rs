@@ -272,8 +272,10 @@ impl Launcher {
         command.envs(&launch.env).env("VLLM_API_KEY", key.as_str());
         let inherited =
             launch.env.get("PYTHONPATH").map(Into::into).or_else(|| std::env::var_os("PYTHONPATH"));
-        command
-            .env("PYTHONPATH", connector::install(folder.path(), inherited).map_err(unwritable)?);
+        command.env(
+            "PYTHONPATH",
+            crate::python::install(folder.path(), inherited).map_err(unwritable)?,
+        );
         let process = Process::start(engine, command, &folder.keep()).await.map_err(|error| {
             let help = "install the engine and put it on PATH, or name its program in engine.server.command";
             ServerError::new(format_args!("cannot run {program}: {error}"), help)

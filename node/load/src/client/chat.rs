@@ -64,6 +64,7 @@ pub(super) fn read(data: &str) -> Result<Vec<Piece>, CallError> {
     let mut pieces = Vec::new();
     for choice in chunk["choices"].as_array().into_iter().flatten() {
         delta(&choice["delta"], &mut pieces);
+        pieces.extend(choice["text"].as_str().map(|text| Piece::Text(text.to_owned())));
         if let Some(reason) = choice["finish_reason"].as_str() {
             pieces.push(Piece::Finish(reason.to_owned()));
         }

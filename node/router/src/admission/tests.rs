@@ -6,7 +6,7 @@ fn at(ms: u64) -> Time {
 }
 
 fn arrival(id: u128, strict: u32, priority: i32, uncached: u32) -> Arrival {
-    Arrival { id: RequestId(id), strict, priority, uncached, alone: false }
+    Arrival { strict, priority, ..Arrival::new(RequestId(id), uncached) }
 }
 
 fn arrive(id: u128, strict: u32, priority: i32, uncached: u32) -> In {
@@ -180,7 +180,7 @@ proptest! {
                         id.0
                     }
                     Out::Refuse(id, Refusal::Busy { .. }) => id.0,
-                    Out::Refuse(_, other) => panic!("{other:?}"),
+                    other => panic!("{other:?}"),
                 };
                 prop_assert!(open.remove(&id).is_some(), "{} was not waiting", id);
                 prop_assert!(answered.insert(id), "{} was answered twice", id);
@@ -215,7 +215,7 @@ fn prefills_are_admitted_a_step_at_a_time_and_long_ones_do_not_hold_short_ones_b
         out
     };
     let arrive = |id, uncached, priority| {
-        In::Arrive(Arrival { id: RequestId(id), strict: 0, priority, uncached, alone: false })
+        In::Arrive(Arrival { alone: false, ..arrival(id, 0, priority, uncached) })
     };
     let admitted = |id| vec![Out::Admit(RequestId(id))];
     assert_eq!((0..6).flat_map(|id| give(arrive(id, 100_000, 0))).count(), 4);
@@ -224,4 +224,63 @@ fn prefills_are_admitted_a_step_at_a_time_and_long_ones_do_not_hold_short_ones_b
     assert_eq!(give(In::Started(RequestId(10))), admitted(99));
     assert_eq!(give(In::Done(RequestId(10))), [], "its prefill had ended before");
     assert_eq!(give(In::Cancel(RequestId(0))), admitted(4));
+}
+
+#[test]
+fn a_request_without_slots_preempts_the_lowest_class_and_holds_it_back() {
+    let (mut queue, id) = (Queue::new(Config::default()), RequestId);
+    for (n, priority) in [(1, -1), (2, 0), (3, -1), (4, 5)] {
+        run(&mut queue, at(n), arrive(n.into(), 0, priority, 1));
+        run(&mut queue, at(n), In::Started(id(n.into())));
+    }
+    run(&mut queue, at(10), arrive(5, 0, 5, 1));
+    assert_eq!(run(&mut queue, at(10), In::Short(id(5))), [], "they have only just begun");
+    assert_eq!(run(&mut queue, at(200), In::Short(id(5))), [Out::Preempt(id(3))]);
+    assert_eq!(run(&mut queue, at(201), In::Short(id(5))), [], "one at a time");
+    run(&mut queue, at(202), In::Done(id(3)));
+    let again = Arrival { resumes: true, ..arrival(6, 0, -1, 1) };
+    assert_eq!(run(&mut queue, at(203), In::Arrive(again)), []);
+    for victim in [1, 2] {
+        assert_eq!(run(&mut queue, at(210), In::Again(id(5))), [Out::Admit(id(5))]);
+        assert_eq!(run(&mut queue, at(210), In::Short(id(5))), [Out::Preempt(id(victim))]);
+        run(&mut queue, at(210), In::Done(id(victim)));
+    }
+    assert_eq!(run(&mut queue, at(220), In::Short(id(5))), [], "its own class stays");
+    assert_eq!(run(&mut queue, at(230), In::Leased(id(5))), [Out::Admit(id(6))]);
+}
+
+#[test]
+fn small_prompts_do_not_keep_a_large_one_from_its_slots() {
+    let (mut queue, id) = (Queue::new(Config::default()), RequestId);
+    run(&mut queue, at(0), arrive(1, 0, 0, 7_000));
+    run(&mut queue, at(0), In::Short(id(1)));
+    let passes = |queue: &mut Queue, ms: u64, priority| {
+        run(queue, at(ms), arrive(ms.into(), 0, priority, 10)).contains(&Out::Admit(id(ms.into())))
+    };
+    let passed = [(500, 0), (1_000, 0), (2_000, 5), (60_000, 5)]
+        .map(|(ms, priority)| passes(&mut queue, ms, priority));
+    assert_eq!(passed, [true, false, true, false]);
+    assert_eq!(run(&mut queue, at(60_001), In::Leased(id(1))).len(), 2);
+}
+
+#[test]
+fn a_tenant_gets_its_share_against_higher_classes_and_no_more() {
+    let mut queue = Queue::new(Config { window: 4, max_waiting: 8, ..Config::default() });
+    let share = Some(Share { tenant: 0, percent: 50 });
+    let mut refused = Vec::new();
+    for n in 0..30 {
+        let small = Arrival { share, ..arrival(n, 0, -5, 1) };
+        let out = run(
+            &mut queue,
+            at(0),
+            In::Arrive(if (4..7).contains(&n) { small } else { arrival(n, 1, 5, 1) }),
+        );
+        refused.extend(
+            out.into_iter()
+                .filter_map(|out| if let Out::Refuse(id, _) = out { Some(id.0) } else { None }),
+        );
+    }
+    assert_eq!(refused, (12..30).collect::<Vec<_>>());
+    let admitted = [0, 1, 2, 4].map(|n| run(&mut queue, at(1), In::Done(RequestId(n))));
+    assert_eq!(admitted, [4, 5, 7, 6].map(|n| vec![Out::Admit(RequestId(n))]));
 }

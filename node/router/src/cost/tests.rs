@@ -1,12 +1,12 @@
 use crate::testing::*;
-use crate::{Candidate, Params, Policy, explain};
+use crate::{Candidate, Params};
 use proptest::prelude::*;
 use protocol::event::{EngineLoad, Holder};
 
 /// Node `n` as a candidate for the prompt.
 fn candidate(world: &World, n: u8, names: &[protocol::hash::PrefixHash], tokens: u32) -> Candidate {
     let query = query(names, tokens);
-    let explained = explain(&world.index, &world.loads, &query, Policy::Kv, 0, world.now);
+    let explained = world.explain(&query);
     let id = node(n).to_string();
     explained.candidates.into_iter().find(|candidate| candidate.node == id).unwrap()
 }
@@ -89,7 +89,7 @@ fn nvme_is_dearer_than_dram_and_cheaper_than_the_network() {
     };
     let bytes = 2_048.0 * 10_000.0;
     let (import, read, send) = (bytes / 4e9 * 1e3, bytes / 1e9 * 1e3, bytes / 500e6 * 1e3 + 0.2);
-    let near = |(onboard, sources): (f32, usize), ms: f32, from: usize| {
+    let near = |(onboard, sources): (f64, usize), ms: f64, from: usize| {
         assert!((onboard - ms).abs() < 0.01 && sources == from, "{onboard} {ms} {sources}");
     };
     near(onboard(&[(0, Holder::Dram)]), import, 0);
@@ -118,7 +118,7 @@ fn what_a_peer_has_in_dram_is_not_read_from_its_nvme() {
     );
     let estimate = candidate(&world, 0, &names, 4_096).estimate;
     assert_eq!(estimate.peer_tokens, 3_072);
-    let ms = |tokens: f32, bytes_s: f32| tokens * 10_000.0 / bytes_s * 1e3;
+    let ms = |tokens: f64, bytes_s: f64| tokens * 10_000.0 / bytes_s * 1e3;
     let expected = 0.2 + ms(3_072.0, 1e9) + ms(1_024.0, 1e9) + ms(3_072.0, 4e9);
     assert!((estimate.onboard_ms - expected).abs() < 0.01, "{} {expected}", estimate.onboard_ms);
 }

@@ -1,6 +1,6 @@
-//! The walk along a prompt: how far each holder has it, without holes.
+//! The search along a prompt: how far each holder has it.
 
-use super::table::{BATCH, Table};
+use super::table::Table;
 use super::{IndexReader, LANE_SET_EMPTY, Lane, MAX_WORDS, each_lane};
 use protocol::hash::PrefixHash;
 
@@ -9,123 +9,108 @@ use protocol::hash::PrefixHash;
 pub struct Run {
     /// The holder.
     pub lane: Lane,
-    /// Granules from the prompt's start that it has, all of them.
+    /// Granules from the prompt's start that it has.
     pub granules: u32,
 }
 
 /// Retries of a torn read before the entry counts as absent.
 const RETRIES: usize = 8;
+/// Granules that are looked up together, so that their cache misses overlap.
+const PROBES: usize = 8;
 
-struct Walk<'a> {
+struct Search<'a> {
     reader: &'a IndexReader,
     table: &'a Table,
-    words: usize,
-    /// Lanes that had every granule so far.
-    live: [u64; MAX_WORDS],
-    /// The last set met: `live` is within it.
+    directory: &'a [Option<Lane>],
+    prefix: &'a [PrefixHash],
+    out: &'a mut Vec<Run>,
+    /// Lanes whose runs have not ended.
+    live: &'a mut [u64],
+    /// The set that was read last, and its content.
     last: u32,
-    /// Scratch: content of the set under the eye.
     content: [u64; MAX_WORDS],
-    /// Scratch: lanes that the last step ended.
-    ended: [u64; MAX_WORDS],
 }
 
-enum Step {
-    /// Nobody's run ended.
-    Same,
-    /// Some runs ended (`Walk::ended`), some go on.
-    Fewer,
-    /// All runs ended.
-    Over,
-}
-
-impl Walk<'_> {
-    /// The set of the granule, with its content read unless it is the last one again.
-    fn set(&mut self, hash: PrefixHash) -> u32 {
+impl Search<'_> {
+    /// Reads the holders of so many leading granules into `content`.
+    fn read(&mut self, granules: usize) {
+        let hash = self.prefix.get(granules - 1);
         for _ in 0..RETRIES {
-            let Some(found) = self.table.find(hash) else {
-                return LANE_SET_EMPTY;
-            };
+            let Some(found) = hash.and_then(|hash| self.table.find(*hash)) else { break };
             if found.set == self.last {
-                return found.set;
+                return;
             }
-            self.reader.shared.sets.read(found.set, self.words, &mut self.content);
-            if found.still_holds() {
-                return found.set;
+            self.reader.shared.sets.read(found.set, self.live.len(), &mut self.content);
+            self.last = if found.still_holds() { found.set } else { u32::MAX };
+            if self.last == found.set {
+                return;
             }
         }
-        LANE_SET_EMPTY
+        self.last = LANE_SET_EMPTY;
+        self.content.iter_mut().take(self.live.len()).for_each(|word| *word = 0);
     }
 
-    fn step(&mut self, hash: PrefixHash) -> Step {
-        let set = self.set(hash);
-        if set == self.last {
-            return Step::Same;
+    /// Ends the runs of the lanes that are not in `content`.
+    fn end(&mut self, granules: usize) {
+        for (live, held) in self.live.iter_mut().zip(&mut self.content) {
+            (*live, *held) = (*live & *held, *live & !*held);
         }
-        if set == LANE_SET_EMPTY {
-            self.content.fill(0);
-        }
-        self.last = set;
-        let (mut lost, mut left) = (0, 0);
-        let words = self.live.iter_mut().zip(&mut self.ended).zip(&self.content).take(self.words);
-        for ((live, ended), held) in words {
-            *ended = *live & !held;
-            *live &= held;
-            lost |= *ended;
-            left |= *live;
-        }
-        match (left, lost) {
-            (0, _) => Step::Over,
-            (_, 0) => Step::Same,
-            _ => Step::Fewer,
+        self.last = u32::MAX;
+        each_lane(self.content.get(..self.live.len()).unwrap_or_default(), |lane| {
+            if let Some(Some(lane)) = self.directory.get(usize::from(lane.0)) {
+                self.out.push(Run { lane: *lane, granules: granules as u32 });
+            }
+        });
+    }
+
+    /// All live lanes have `low` granules. Ends the runs of those that do not have `high`.
+    fn between(&mut self, mut low: usize, high: usize) {
+        let (start, span) = (low, high - low);
+        let probes = (1..=span.min(PROBES)).map(|n| start + (n * span / PROBES).max(n));
+        self.table.touch(probes.clone().filter_map(|granules| self.prefix.get(granules - 1)));
+        for probe in probes {
+            self.read(probe);
+            if self.live.iter().zip(&self.content).any(|(live, held)| live & !held != 0) {
+                if probe == low + 1 {
+                    self.end(low);
+                } else {
+                    self.between(low, probe);
+                }
+                if self.live.iter().all(|live| *live == 0) {
+                    return;
+                }
+            }
+            low = probe;
         }
     }
 }
 
 impl IndexReader {
     /// How far each holder has the prompt whose granules (every
-    /// [`INDEX_GRANULE`](protocol::event::INDEX_GRANULE) tokens) are named `prefix`: the longest
-    /// leading run, exact also where a holder has holes. `out` is cleared and filled, shortest
-    /// runs first; holders without the first granule are left out.
+    /// [`INDEX_GRANULE`](protocol::event::INDEX_GRANULE) tokens) are named `prefix`. `out` is cleared and
+    /// filled, shortest runs first; holders without the first granule are left out.
     pub fn match_prefix(&self, prefix: &[PrefixHash], out: &mut Vec<Run>) {
         out.clear();
-        let directory = self.shared.directory.load();
-        let table = self.shared.table.load();
-        let mut walk = Walk {
+        let (directory, table) = (self.shared.directory.load(), self.shared.table.load());
+        let mut live = [0; MAX_WORDS];
+        let (live, _) = live.split_at_mut(self.shared.sets.words().min(MAX_WORDS));
+        let (last, content) = (u32::MAX, [0; MAX_WORDS]);
+        let mut search = Search {
             reader: self,
             table: &table,
-            words: self.shared.sets.words().min(MAX_WORDS),
-            live: [u64::MAX; MAX_WORDS],
-            last: u32::MAX,
-            content: [0; MAX_WORDS],
-            ended: [0; MAX_WORDS],
+            directory: &directory,
+            prefix,
+            out,
+            live,
+            last,
+            content,
         };
-        let mut close = |ended: &[u64], granules: u32| {
-            each_lane(ended, |lane| {
-                if let Some(Some(lane)) = directory.get(usize::from(lane.0)) {
-                    out.push(Run { lane: *lane, granules });
-                }
-            });
-        };
-        let mut granules = 0;
-        table.touch(prefix.get(..BATCH).unwrap_or(prefix));
-        'walk: for (number, batch) in prefix.chunks(BATCH).enumerate() {
-            // While this batch is looked at, the next one is on its way to the cache.
-            let next = prefix.get((number + 1) * BATCH..).unwrap_or_default();
-            table.touch(next.get(..BATCH).unwrap_or(next));
-            for hash in batch {
-                let step = walk.step(*hash);
-                if granules > 0 && !matches!(step, Step::Same) {
-                    close(walk.ended.get(..walk.words).unwrap_or_default(), granules);
-                }
-                if matches!(step, Step::Over) {
-                    break 'walk;
-                }
-                granules += 1;
-            }
-        }
-        if granules > 0 {
-            close(walk.live.get(..walk.words).unwrap_or_default(), granules);
+        search.read(1);
+        search.live.iter_mut().zip(&search.content).for_each(|(live, held)| *live = *held);
+        if search.live.iter().any(|live| *live != 0) {
+            search.between(1, prefix.len());
+            search.content.fill(0);
+            search.end(prefix.len());
         }
     }
 }

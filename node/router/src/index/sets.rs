@@ -13,8 +13,8 @@ use std::sync::{Arc, OnceLock};
 
 /// Sets in the first chunk; each further chunk doubles.
 const FIRST_CHUNK: usize = 256;
-const CHUNKS: usize = 12;
-/// More distinct sets than this (a million, 134 MB) are refused; the events are dropped and counted.
+const CHUNKS: usize = 11;
+/// More distinct sets than this (half a million, 134 MB) are refused; the events are dropped and counted.
 const MAX_SETS: usize = FIRST_CHUNK * ((1 << CHUNKS) - 1);
 const MEMO: usize = 1024;
 

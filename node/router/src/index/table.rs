@@ -16,9 +16,6 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 /// Slots in a bucket: five keys, five sets and the counter fill one line of 64 bytes.
 pub(super) const SLOTS: usize = 5;
 
-/// Names looked at together, so that their cache misses overlap.
-pub(super) const BATCH: usize = 16;
-
 /// A name split for the table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Name {
@@ -106,9 +103,9 @@ impl Table {
         self.buckets.len() * size_of::<Bucket>()
     }
 
-    /// Loads the buckets of `hashes` (at most [`BATCH`] are worth it): the loads do not depend on
+    /// Loads the buckets of `hashes` (at most 16 are worth it): the loads do not depend on
     /// one another, so the processor overlaps their cache misses.
-    pub(super) fn touch(&self, hashes: &[PrefixHash]) {
+    pub(super) fn touch<'a>(&self, hashes: impl IntoIterator<Item = &'a PrefixHash>) {
         let mut sum = 0;
         for hash in hashes {
             if let Some(bucket) = self.buckets.get(Name::of(*hash).bucket(self.buckets.len())) {

@@ -295,6 +295,7 @@ impl World {
     }
 
     pub(crate) fn watch_admission_out(&mut self, h: usize, output: &admission::Out) {
+        self.watch.figures.preemptions += u64::from(matches!(output, admission::Out::Preempt(_)));
         let verdict = self.watch.queue.output(h, output);
         self.watch.judge("queue", h, verdict);
     }

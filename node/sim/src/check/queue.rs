@@ -35,13 +35,18 @@ impl Order {
             In::Cancel(id) => {
                 self.waiting.remove(&(host, *id));
             }
-            In::Done(_) | In::Started(_) | In::Window(_) => {}
+            In::Done(_)
+            | In::Short(_)
+            | In::Again(_)
+            | In::Leased(_)
+            | In::Started(_)
+            | In::Window(_) => {}
         }
     }
 
     pub(super) fn output(&mut self, host: usize, output: &Out) -> Result<(), String> {
         let id = match output {
-            Out::Admit(id) | Out::Refuse(id, _) => id,
+            Out::Admit(id) | Out::Refuse(id, _) | Out::Preempt(id) => id,
         };
         let found = self.waiting.remove(&(host, *id));
         let (Some(one), Out::Admit(_)) = (found, output) else { return Ok(()) };

@@ -59,9 +59,7 @@ fn memory_is_written_only_while_an_operation_has_it() {
 #[test]
 fn the_order_of_admission_is_bounded() {
     let scenario = Scenario::default();
-    let arrive = |id, strict| {
-        In::Arrive(Arrival { id: RequestId(id), strict, priority: 0, uncached: 1, alone: false })
-    };
+    let arrive = |id, strict| In::Arrive(Arrival { strict, ..Arrival::new(RequestId(id), 1) });
     let mut order = queue::Order::new(&scenario);
     order.input(0, Time(0), &arrive(1, 0));
     order.input(0, Time::ZERO + Span::secs(5), &arrive(2, 0));
@@ -106,6 +104,7 @@ fn only_lives_that_are_over_are_forgotten() {
         version: None,
         contact: Default::default(),
         engines: Vec::new(),
+        profile: protocol::plan::Profile::default(),
         owed_bytes: 0,
         blocks: [0; 3],
     };

@@ -145,7 +145,8 @@ impl World {
         let w = &self.clients.workload;
         let (scale, most) = (w.pause_scale, Span::millis(w.pause_max_ms));
         let (result, subs) = (u64::from(w.turn_tokens) * 2, w.sub_agents);
-        let count = self.clients.dice.between(1, result);
+        let long = w.long_results > 0.0 && self.clients.dice.share(w.long_results);
+        let count = if long { w.long_tokens.into() } else { self.clients.dice.between(1, result) };
         let result = self.clients.tokens(count);
         let pause = pauses::pause(&mut self.clients.dice, scale, most);
         let Some(agent) = self.clients.agents.get_mut(id) else { return };
@@ -154,6 +155,9 @@ impl World {
         agent.turn += 1;
         agent.history.extend(answer);
         agent.prefix = self.key.chain(&agent.prefix, &agent.history);
+        if let Some(samples) = &mut self.clients.samples {
+            samples.ceiling.see(&agent.prefix, 0);
+        }
         agent.history.extend(result);
         if agent.turn >= agent.turns {
             return self.agent_ends(id);

@@ -3,6 +3,7 @@
 
 use super::Scenario;
 use crate::dice::Dice;
+use protocol::plan::Role;
 
 impl Scenario {
     /// A scenario whose size, load and mix of faults follow from `seed`: 3 to 9 nodes, about half of
@@ -17,7 +18,20 @@ impl Scenario {
         drawn.draw_sizes(&mut dice);
         drawn.draw_network_faults(&mut dice);
         drawn.draw_node_faults(&mut dice);
+        drawn.draw_places(&mut dice);
         drawn
+    }
+
+    fn draw_places(&mut self, dice: &mut Dice) {
+        // The last release passes no events between sites.
+        if self.faults.older_nodes == 0 && dice.share(0.2) {
+            self.network.sites = 2;
+        }
+        if dice.share(0.3) {
+            self.cluster.roles = vec![Role::Prefill, Role::Decode, Role::Decode];
+            self.workload.long_results = 0.3;
+            self.workload.long_tokens = self.cluster.context / 5;
+        }
     }
 
     fn draw_sizes(&mut self, dice: &mut Dice) {

@@ -26,6 +26,8 @@ pub struct Faults {
     pub one_way_cuts_per_minute: f64,
     /// Pairs that can reach each other only through third nodes (0).
     pub pair_cuts_per_minute: f64,
+    /// The links between sites are cut from this second until the faults end; 0 is never (0).
+    pub wan_cut_from_s: u32,
     /// Longest cut of any kind, in seconds (6).
     pub cut_max_s: u64,
     /// Nodes that stand still (0).

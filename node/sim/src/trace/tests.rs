@@ -45,6 +45,16 @@ fn a_wrong_line_is_named() {
 }
 
 #[test]
+fn a_length_in_csv_is_a_whole_number_with_one_meaning() {
+    let read = |length| {
+        let trace = Trace::parse(&format!("TIMESTAMP,ContextTokens,GeneratedTokens\n0,{length},1"));
+        trace.ok().map(|trace| trace.requests[0].input)
+    };
+    assert_eq!(["2000", "2000.0", "2.0E+03"].map(read), [Some(2000); 3]);
+    assert_eq!(["2.000", "2.5", "-1", "nan", "1e99"].map(read), [None; 5]);
+}
+
+#[test]
 fn empty_lines_do_not_move_sessions() {
     let parse = |gap| Trace::parse(&[SESSIONS; 2].join(gap)).unwrap();
     assert_eq!(parse("\n"), parse("\n\n\n"));
@@ -58,4 +68,39 @@ fn every_request_that_is_not_played_as_recorded_is_counted() {
     scenario.cluster.context = 512;
     let fit = Trace::parse(&format!("{SESSIONS}\n{REQUESTS}")).unwrap().fit(&scenario);
     assert_eq!((fit.total, fit.over_limit, fit.without_hashes, fit.shortened), (4, 1, 1, 1));
+}
+
+#[test]
+fn fuzz_any_text_is_a_trace_that_plays_or_an_error() {
+    let heads = [
+        "",
+        "TIMESTAMP,ContextTokens,GeneratedTokens\n",
+        "timestamp;contexttokens;generatedtokens\n1;",
+        REQUESTS,
+    ];
+    bolero::check!().with_type::<(u8, String)>().for_each(|(head, text)| {
+        let Ok(trace) = Trace::parse(&format!("{}{text}", heads[usize::from(head % 4)])) else {
+            return;
+        };
+        let started = Player::new(&trace, &Scenario::default()).start().len();
+        assert_eq!(started, trace.len());
+    });
+}
+
+#[test]
+fn in_a_closed_loop_a_turn_follows_its_answer_and_a_session_the_one_that_ended() {
+    let line = |(at, session, pause)| {
+        format!(
+            r#"{{"timestamp":{at},"session_id":"{session}",{pause}"input_length":9,"output_length":1,"hash_ids":[]}}"#
+        )
+    };
+    let lines =
+        [(0, "a", ""), (10, "b", ""), (900, "a", r#""think_ms":70,"#), (1000, "a", "")].map(line);
+    let mut scenario = Scenario::default();
+    scenario.workload.trace_sessions = 1;
+    let mut player = Player::new(&Trace::parse(&lines.join("\n")).unwrap(), &scenario);
+    assert_eq!(player.start(), [(Span::ZERO, 0)]);
+    let next =
+        [0, 2, 3, 1].map(|number| player.ended(number).map(|(pause, next)| (pause.as_ms(), next)));
+    assert_eq!(next, [Some((70.0, 2)), Some((100.0, 3)), Some((0.0, 1)), None]);
 }

@@ -21,6 +21,7 @@ fn member(n: u8, state: MemberState) -> In {
         version: None,
         contact: Default::default(),
         engines: Vec::new(),
+        profile: protocol::plan::Profile::default(),
         owed_bytes: 0,
         blocks: [0; 3],
     }))

@@ -8,6 +8,7 @@ fn member(n: u8, state: MemberState, counter: u64) -> MemberView {
         version: None,
         contact: Default::default(),
         engines: Vec::new(),
+        profile: protocol::plan::Profile::default(),
         owed_bytes: 0,
         blocks: [0; 3],
     }

@@ -147,6 +147,7 @@ impl World {
             version: None,
             contact: Default::default(),
             engines: Vec::new(),
+            profile: protocol::plan::Profile::default(),
             owed_bytes: 0,
             blocks: [0; 3],
         };

@@ -63,6 +63,7 @@ fn request(tokens: &[Token]) -> ServeRequest {
         bounced: false,
         resumed: 0,
         crashes: 0,
+        wait: protocol::time::Span::ZERO,
     }
 }
 

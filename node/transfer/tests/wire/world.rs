@@ -357,5 +357,6 @@ pub(crate) fn request(model: &str, tokens: u32) -> ServeRequest {
         bounced: false,
         resumed: 0,
         crashes: 0,
+        wait: protocol::time::Span::ZERO,
     }
 }

@@ -2,21 +2,24 @@
 //! the attempt ends early, it opens the next one from the prompt and the tokens so far. Sampling
 //! depends only on the position, so the client gets the same answer.
 
+mod prefill;
+
 use super::crashes::{ALONE_AFTER, REMEMBERED};
-use super::{Context, count};
+use super::{Context, Route, count};
+use prefill::Prefill;
 use protocol::controls::Logprobs;
 use protocol::event::MemberState;
-use protocol::hash::{RoutingKey, Token};
+use protocol::hash::Token;
 use protocol::id::{NodeId, Target};
 use protocol::machine::Machine;
-use protocol::plan::Placed;
+use protocol::plan::{Announcement, Placed};
 use protocol::prompt::{
     Cause, Finish, FinishReason, Prompt, PromptSources, Refusal, Resumed, StreamItem,
 };
 use protocol::time::{Span, Time};
 use protocol::wire::handshake::VERSION;
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
-use router::InFlight;
+use router::{InFlight, Placement};
 use std::sync::Arc;
 
 /// The request ends with this loss, so that a prompt that kills engines or nodes stops there.
@@ -35,17 +38,6 @@ pub const TAKEN_WITHIN: Span = Span::secs(60);
 /// The same while others wait for a batch slot.
 const TAKEN_WITHIN_WHILE_WANTED: Span = Span::secs(10);
 
-/// Where a request may run.
-#[derive(Clone, Debug)]
-pub struct Route {
-    /// Digest of its model's routing namespace.
-    pub routing: [u8; 32],
-    /// The key of its prefix hashes.
-    pub key: RoutingKey,
-    /// On this node and no other (`nvext.target`).
-    pub only: Option<NodeId>,
-}
-
 /// What can happen to an [`Ask`].
 #[derive(Debug)]
 pub enum In {
@@ -53,6 +45,8 @@ pub enum In {
     Answer(ServeAnswer),
     /// The open attempt's node cannot be reached, or its stream broke.
     Lost,
+    /// From the attempt that computes the prompt; `None` if that is lost.
+    Prefill(Option<ServeAnswer>),
     /// The client's buffer is full (`true`), or has room again. Meanwhile the attempt is not read.
     Blocked(bool),
     /// The node stops.
@@ -68,6 +62,12 @@ pub enum Out {
     Open(Box<ServeRequest>),
     /// Close the open attempt and pass on no more of its answers.
     Close,
+    /// Open an attempt that computes the prompt for the open one, or close it (`None`).
+    Prefill(Option<Box<ServeRequest>>),
+    /// For the other nodes of the site.
+    Announce(Box<Announcement>),
+    /// For the log: this engine's first tokens come much later than its node's reports imply.
+    Late(Target),
     /// For the client: one refusal, or the items of one stream.
     Answer(ServeAnswer),
     /// For logs and metrics: the attempt on this node ended early.
@@ -98,6 +98,9 @@ pub struct Ask {
     prompt: Prompt,
     route: Route,
     attempt: Option<Attempt>,
+    prefill: Option<Prefill>,
+    /// Tokens of the open attempt's prompt that another engine computed for it.
+    handed_over: u32,
     answered: Vec<Token>,
     /// Where the prompt's tokens came from, once the client has been told.
     sources: Option<PromptSources>,
@@ -132,6 +135,8 @@ impl Ask {
             prompt,
             route,
             attempt: None,
+            prefill: None,
+            handed_over: 0,
             answered: Vec::new(),
             sources: None,
             on_behalf: false,
@@ -180,7 +185,7 @@ impl Ask {
     ) -> Self {
         let ServeRequest { prompt, placed, bounced, .. } = request;
         let mut ask = Self { on_behalf: true, bounced, ..Self::new(context, prompt, route, now) };
-        ask.open(ask.prompt.clone(), placed, now, out);
+        ask.open(ask.prompt.clone(), placed.into(), now, out);
         ask
     }
 
@@ -214,8 +219,13 @@ impl Ask {
     }
 
     /// The best place that is not in `avoid`. May remove the prompt's controls, but not in mid-answer.
-    fn place(&self, prompt: &mut Prompt, avoid: &[NodeId], now: Time) -> Result<Placed, Refusal> {
-        let Context { index, loads, policy, seed, .. } = &*self.context;
+    fn place(
+        &self,
+        prompt: &mut Prompt,
+        avoid: &[NodeId],
+        now: Time,
+    ) -> Result<Placement, Refusal> {
+        let Context { loads, seed, .. } = &*self.context;
         let mut avoid = [avoid, &self.tried, &self.failed].concat();
         let mut fallbacks = [self.busy.clone(), loads.doubted(now)].concat();
         if let Some(only) = self.route.only {
@@ -229,14 +239,29 @@ impl Ask {
         }
         let seed = seed.wrapping_add(self.context.number());
         router::place_with_fallbacks(loads, prompt, &avoid, &fallbacks, |prompt, avoid| {
-            let query = self.context.query(prompt, self.route.routing, avoid);
-            router::place(index, loads, &query, *policy, seed, now)
+            self.context.price(prompt, &self.route, avoid, now).place(seed, self.route.chosen)
         })
     }
 
-    fn open(&mut self, prompt: Prompt, placed: Placed, now: Time, out: &mut Vec<Out>) {
-        let resumed = count(&self.answered);
-        let flight = Some(self.context.loads.placed(&placed, &prompt.prefix, now));
+    /// Counts an attempt against its target, here and on the other nodes.
+    fn count_in(
+        &self,
+        placed: &Placed,
+        prompt: &Prompt,
+        now: Time,
+        out: &mut Vec<Out>,
+    ) -> InFlight {
+        let (flight, announcement) = self.context.loads.placed(placed, &prompt.prefix, now);
+        out.extend(announcement.map(Box::new).map(Out::Announce));
+        flight
+    }
+
+    fn open(&mut self, prompt: Prompt, placement: Placement, now: Time, out: &mut Vec<Out>) {
+        let (Placement { placed, wait, prefill }, resumed) = (placement, count(&self.answered));
+        // Once it is under way, a request is not refused for its time targets.
+        (self.route.chosen, self.route.needs.refuse, self.handed_over) = (None, false, 0);
+        let prefill = prefill.map(|placed| self.begin_prefill(&prompt, placed, now, out));
+        let flight = Some(self.count_in(&placed, &prompt, now, out));
         self.prompt.controls.clone_from(&prompt.controls);
         let retry = self.losses.contains(&placed.plan.prefill) && self.looks < LOOKS_MAX;
         self.attempt = Some(Attempt {
@@ -248,7 +273,9 @@ impl Ask {
             retry,
         });
         let (bounced, crashes) = (self.bounced, self.crashes);
-        out.push(Out::Open(Box::new(ServeRequest { prompt, placed, bounced, resumed, crashes })));
+        let request = ServeRequest { prompt, placed, bounced, resumed, crashes, wait };
+        out.extend(prefill.map(|request| Out::Prefill(Some(request))));
+        out.push(Out::Open(Box::new(request)));
     }
 
     /// Opens the next attempt, waits for a place, or ends the request.
@@ -274,6 +301,7 @@ impl Ask {
     /// Closes the open attempt, which ended early; `None` if that also ends the request.
     fn close(&mut self, cause: Cause, refusal: Refusal, out: &mut Vec<Out>) -> Option<Attempt> {
         let attempt = self.attempt.take()?;
+        self.end_prefill(out);
         out.extend([Out::Close, Out::Setback(attempt.placed.plan.prefill.node, cause)]);
         let known = attempt.retry && matches!(cause, Cause::Lost | Cause::Gone);
         self.losses.extend((cause.is_loss() && !known).then_some(attempt.placed.plan.prefill));
@@ -312,7 +340,7 @@ impl Ask {
             // The router leaves that node out, but it finishes what no other can.
             let mut prompt = self.continued();
             placed.plan.sources.clear();
-            let placed = self.place(&mut prompt, &[], now).unwrap_or(placed);
+            let placed = self.place(&mut prompt, &[], now).unwrap_or_else(|_| placed.into());
             return self.open(prompt, placed, now, out);
         }
         self.go_on(now, out);
@@ -343,24 +371,25 @@ impl Ask {
     }
 
     fn item(&mut self, item: StreamItem, now: Time, out: &mut Vec<Out>) {
+        let item = self.with_handed_over(item, out);
         let Some(attempt) = &mut self.attempt else { return };
         (attempt.silent, attempt.retry) = (0, false);
+        if let StreamItem::Started(_) = item {
+            let Some(flight) = attempt.flight.take() else { return };
+            out.extend(flight.started(now).map(Out::Late));
+        }
         let mut pass = |item| out.push(Out::Answer(ServeAnswer::Item(item)));
         match item {
-            StreamItem::Started(started) => {
-                let Some(flight) = attempt.flight.take() else { return };
-                flight.started(now);
-                match self.cause.take() {
-                    Some(cause) => {
-                        let outcome = attempt.placed.outcome.clone();
-                        pass(StreamItem::Resumed(Box::new(Resumed { cause, started, outcome })));
-                    }
-                    None => {
-                        self.sources = Some(started.prompt);
-                        pass(StreamItem::Started(started));
-                    }
+            StreamItem::Started(started) => match self.cause.take() {
+                Some(cause) => {
+                    let outcome = attempt.placed.outcome.clone();
+                    pass(StreamItem::Resumed(Box::new(Resumed { cause, started, outcome })));
                 }
-            }
+                None => {
+                    self.sources = Some(started.prompt);
+                    pass(StreamItem::Started(started));
+                }
+            },
             StreamItem::Logprobs(logprobs) => attempt.logprobs = Some(logprobs),
             StreamItem::Tokens(tokens) => {
                 attempt.logprobs.take().map(StreamItem::Logprobs).into_iter().for_each(&mut pass);
@@ -464,6 +493,7 @@ impl Ask {
 
     fn end(&mut self, out: &mut Vec<Out>) {
         self.over = true;
+        self.end_prefill(out);
         out.extend(self.attempt.take().map(|_| Out::Close));
     }
 }
@@ -478,6 +508,7 @@ impl Machine for Ask {
             _ if self.over => {}
             In::Cancel => self.end(out),
             In::Stop => self.fail(Refusal::Gone, out),
+            In::Prefill(answer) => self.prefill_answered(answer, now, out),
             In::Answer(ServeAnswer::Item(item)) => self.item(item, now, out),
             In::Answer(ServeAnswer::Refused(refusal)) => self.refused(refusal, now, out),
             In::Answer(answer @ ServeAnswer::Bounced(_)) => self.bounce(answer, now, out),

@@ -1,20 +1,24 @@
-//! One attempt on its serving node: admission, lease, engine.
+//! One attempt on its serving node: admission, lease, engine. Before these it may wait for a source
+//! that is still computing. It holds no batch slot and no KV slot then, so waits cannot form a cycle.
 
 use super::crashes::{ALONE_AFTER, REMEMBERED};
 use super::{Context, ask, count};
-use protocol::event::EngineLoad;
+use protocol::event::{EngineLoad, Holder, INDEX_GRANULE, MemberState};
 use protocol::hash::RoutingKey;
 use protocol::id::{EngineId, RequestId};
 use protocol::machine::Machine;
 use protocol::op::{Grant, Kv, LeaseId, OwnKv};
-use protocol::prompt::{FinishReason, Refusal, StreamItem};
+use protocol::plan::Source;
+use protocol::prompt::{Finish, FinishReason, PromptSources, Refusal, StreamItem};
 use protocol::time::{Span, Time};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
-use router::admission::Arrival;
+use router::admission::{self, Arrival};
 use std::sync::Arc;
 
 /// Longest wait for slots after admission: as long as others may hold them.
 const SLOTS_WITHIN: Span = Span::secs(600);
+/// Between two looks at a source that is computing, and the shortest pause before a look for slots.
+const LOOK_EVERY: Span = Span::millis(10);
 /// Longest wait for the entry node to take an answer. It gives its client up before that, and this
 /// is for one that does not.
 pub const READ_WITHIN: Span = Span(ask::TAKEN_WITHIN.0 + Span::secs(30).0);
@@ -39,8 +43,10 @@ pub struct Engine {
 /// What can happen to a [`Run`].
 #[derive(Debug)]
 pub enum In {
-    /// The answer to [`Out::Enqueue`].
+    /// The answer to [`Out::Enqueue`], or to [`admission::In::Again`].
     Admitted(Result<(), Refusal>),
+    /// A higher class needs its KV slots.
+    Preempted,
     /// The answer to [`Out::Lease`].
     Leased(Result<Grant, Refusal>),
     /// The answer to [`Out::Submit`].
@@ -55,11 +61,24 @@ pub enum In {
     Cancel,
 }
 
+impl In {
+    /// What a decision of the admission queue means, and for which attempt.
+    pub fn from_queue(decision: admission::Out) -> (RequestId, Self) {
+        match decision {
+            admission::Out::Admit(ticket) => (ticket, Self::Admitted(Ok(()))),
+            admission::Out::Refuse(ticket, refusal) => (ticket, Self::Admitted(Err(refusal))),
+            admission::Out::Preempt(ticket) => (ticket, Self::Preempted),
+        }
+    }
+}
+
 /// What a [`Run`] wants done.
 #[derive(Debug)]
 pub enum Out {
     /// Wait in the engine's admission queue.
     Enqueue(Arrival),
+    /// Tell the queue how far it has come.
+    Queue(admission::In),
     /// Leave the queue, or give up the batch slot that it granted.
     Leave(RequestId),
     /// Ask the block manager for slots.
@@ -79,6 +98,8 @@ pub enum Out {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
+    /// Looks at its source again then. It has asked for so many tokens of it.
+    Awaiting(Time, u32),
     Queued,
     /// Waits for this lease.
     Leasing(LeaseId),
@@ -97,7 +118,9 @@ pub struct Run {
     /// Its name in the queue. A request can come back while its last attempt still has a batch slot.
     ticket: RequestId,
     state: State,
-    admitted: Time,
+    arrived: Time,
+    /// When it first found no slots.
+    short_since: Option<Time>,
     started: bool,
 }
 
@@ -110,7 +133,7 @@ impl Run {
         now: Time,
         out: &mut Vec<Out>,
     ) -> Result<Self, ServeAnswer> {
-        let ServeRequest { prompt, placed, bounced, resumed, crashes } = &mut request;
+        let ServeRequest { prompt, placed, bounced, resumed, crashes, .. } = &mut request;
         let target = placed.plan.prefill;
         let meant = (target.node, target.incarnation) == (context.me, context.incarnation);
         if !meant || engine.draining && !*bounced {
@@ -125,20 +148,67 @@ impl Run {
         *crashes = known.max(*crashes).min(ALONE_AFTER);
         let estimate = &placed.plan.estimate;
         if let Some(load) = engine.load.filter(|l| !*bounced && router::should_bounce(estimate, l))
+            && !context.prefills.overlap(&prompt.prefix, estimate.computed_tokens)
         {
             return Err(ServeAnswer::Bounced(load));
         }
+        context.prefills.add(&prompt.prefix, estimate.computed_tokens);
         let ticket = RequestId(context.number().into());
+        let (state, arrived, short_since) = (State::Awaiting(now, 0), now, None);
+        let mut run =
+            Self { context, request, engine, ticket, state, arrived, short_since, started: false };
+        run.await_source(now, 0, out);
+        Ok(run)
+    }
+
+    /// Fetches what its source has by now. It joins the queue when that is all, or when no more will come.
+    fn await_source(&mut self, now: Time, asked: u32, out: &mut Vec<Out>) {
+        let ServeRequest { prompt, placed, wait, .. } = &self.request;
+        let (Context { index, loads, .. }, computed) =
+            (&*self.context, placed.plan.estimate.computed_tokens);
+        let awaited =
+            placed.plan.sources.last().filter(|_| self.engine.shares_kv && *wait > Span::ZERO);
+        let Some(source) = awaited.cloned() else { return self.enqueue(computed, out) };
+        let mut runs = Vec::new();
+        index.match_prefix(&router::index::granules(&prompt.prefix), &mut runs);
+        runs.retain(|run| (run.lane.node, run.lane.holder) == (source.node, Holder::Dram));
+        let has = runs.last().map_or(0, |run| run.granules.saturating_mul(INDEX_GRANULE));
+        let lends = loads.node(&source.node).is_some_and(|node| {
+            matches!(node.view.state, MemberState::Alive | MemberState::Draining)
+        });
+        let hopeless = !lends
+            || loads.doubted(now).contains(&source.node)
+            || now.since(self.arrived) >= (*wait).min(SLOTS_WITHIN);
+        if hopeless || has.saturating_add(INDEX_GRANULE) > source.end {
+            let missing = source.end.saturating_sub(has.max(source.start));
+            if hopeless {
+                self.request.placed.plan.sources.clear();
+            }
+            return self.enqueue(computed.saturating_add(if hopeless { missing } else { 0 }), out);
+        }
+        if has > asked {
+            let sources = vec![Source { start: 0, end: has, ..source }];
+            let prepare =
+                kvstore::Prepare { sources, ..self.prepare(LeaseId(self.context.number())) };
+            out.push(Out::Store(kvstore::In::Pull(Box::new(prepare))));
+        }
+        self.state = State::Awaiting(now + LOOK_EVERY, has.max(asked));
+    }
+
+    fn enqueue(&mut self, uncached: u32, out: &mut Vec<Out>) {
+        let ServeRequest { prompt, resumed, crashes, .. } = &self.request;
+        self.state = State::Queued;
         out.push(Out::Enqueue(Arrival {
-            id: ticket,
+            id: self.ticket,
             strict: prompt.hints.strict_priority,
-            // A client that has seen tokens waits in mid-answer, and a refusal would break its stream.
-            priority: if *resumed > 0 { i32::MAX } else { prompt.hints.priority },
-            uncached: estimate.computed_tokens,
+            priority: prompt.hints.priority,
+            uncached,
             alone: *crashes == ALONE_AFTER,
+            resumes: *resumed > 0,
+            // A guest preempts by itself.
+            preemptible: !self.engine.owns_kv,
+            share: self.context.share(&prompt.tenant),
         }));
-        let state = State::Queued;
-        Ok(Self { context, request, engine, ticket, state, admitted: now, started: false })
     }
 
     /// What it runs.
@@ -163,8 +233,13 @@ impl Run {
 
     fn lease(&mut self, out: &mut Vec<Out>) {
         let lease = LeaseId(self.context.number());
+        out.push(Out::Lease(Box::new(self.prepare(lease))));
+        self.state = State::Leasing(lease);
+    }
+
+    fn prepare(&self, lease: LeaseId) -> kvstore::Prepare {
         let ServeRequest { prompt, placed, .. } = &self.request;
-        out.push(Out::Lease(Box::new(kvstore::Prepare {
+        kvstore::Prepare {
             lease,
             engine: self.engine(),
             tenant: prompt.tenant.clone(),
@@ -176,12 +251,12 @@ impl Run {
             sources: placed.plan.sources.clone(),
             claims: prompt.hints.claims.clone(),
             priority: prompt.hints.priority,
-        })));
-        self.state = State::Leasing(lease);
+        }
     }
 
     fn submit(&mut self, grant: Option<Grant>, out: &mut Vec<Out>) {
         self.state = State::Running(grant.as_ref().map(|grant| grant.lease));
+        out.extend(self.short_since.map(|_| Out::Queue(admission::In::Leased(self.ticket))));
         let ServeRequest { prompt, placed, .. } = &self.request;
         out.push(Out::Submit(match grant {
             Some(grant) if !self.engine.owns_kv => Kv::Slots(grant),
@@ -198,7 +273,10 @@ impl Run {
         let ServeRequest { prompt, resumed, crashes, .. } = &self.request;
         match &item {
             StreamItem::Failed(refusal) => return self.fail(now, refusal.clone(), out),
-            StreamItem::Started(_) => self.started = true,
+            StreamItem::Started(_) => {
+                self.started = true;
+                out.push(Out::Queue(admission::In::Started(self.ticket)));
+            }
             StreamItem::Finished(finish) => {
                 if *crashes > 0 && finish.reason != FinishReason::ContextFull {
                     self.context.crashes.clear(prompt, *resumed);
@@ -228,7 +306,7 @@ impl Run {
     /// Gives back all that it holds.
     fn end(&mut self, out: &mut Vec<Out>) {
         match std::mem::replace(&mut self.state, State::Over) {
-            State::Over => {}
+            State::Over | State::Awaiting(..) => {}
             State::Queued | State::Paused(_) => out.push(Out::Leave(self.ticket)),
             State::Leasing(lease) => out.extend([Out::Release(lease), Out::Leave(self.ticket)]),
             State::Running(_) => {
@@ -254,17 +332,28 @@ impl Machine for Run {
             (State::Queued, In::Admitted(Ok(()))) if !self.engine.shares_kv => {
                 self.submit(None, out);
             }
-            (State::Queued, In::Admitted(Ok(()))) => {
-                self.admitted = now;
-                self.lease(out);
-            }
+            (State::Queued, In::Admitted(Ok(()))) => self.lease(out),
             (State::Leasing(_), In::Leased(Ok(grant))) => self.submit(Some(grant), out),
             // A full pool frees slots as others finish.
             (State::Leasing(_), In::Leased(Err(Refusal::Busy { retry_after })))
-                if now.since(self.admitted) < SLOTS_WITHIN =>
+                if self.short_since.is_none_or(|since| now.since(since) < SLOTS_WITHIN) =>
             {
-                self.state = State::Paused(now + retry_after);
+                let waited = now.since(*self.short_since.get_or_insert(now));
+                self.state =
+                    State::Paused(now + Span(waited.0 / 8).max(LOOK_EVERY).min(retry_after));
+                out.push(Out::Queue(admission::In::Short(self.ticket)));
             }
+            // As the engine says it when its pool is full. The entry node keeps the real counts.
+            (State::Running(_), In::Preempted) => {
+                self.request.prompt.hints.session_final = false;
+                let (reason, prompt) = (FinishReason::ContextFull, PromptSources::default());
+                self.item(
+                    now,
+                    StreamItem::Finished(Finish { reason, prompt, output_tokens: 0 }),
+                    out,
+                );
+            }
+            (_, In::Preempted) => {}
             (State::Running(Some(lease)), In::Submitted(Ok(()))) => {
                 out.push(Out::Store(kvstore::In::Submitted(lease)));
             }
@@ -279,14 +368,19 @@ impl Machine for Run {
         }
     }
 
-    fn tick(&mut self, _now: Time, out: &mut Vec<Out>) {
-        if let State::Paused(_) = self.state {
-            self.lease(out);
+    fn tick(&mut self, now: Time, out: &mut Vec<Out>) {
+        match self.state {
+            State::Awaiting(_, asked) => self.await_source(now, asked, out),
+            State::Paused(_) => {
+                self.state = State::Queued;
+                out.push(Out::Queue(admission::In::Again(self.ticket)));
+            }
+            _ => {}
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        let State::Paused(until) = self.state else { return None };
-        Some(until)
+        let (State::Awaiting(at, _) | State::Paused(at)) = self.state else { return None };
+        Some(at)
     }
 }

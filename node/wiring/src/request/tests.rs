@@ -1,7 +1,6 @@
 //! What the simulator cannot aim at: the exact edges of the rules.
 
-use super::ask::{self, Route};
-use super::{Ask, Context, Run, run};
+use super::{Ask, Context, Route, Run, ask, run};
 use protocol::block::StorageId;
 use protocol::card::BlobDigest;
 use protocol::constraint::{Constraint, Form, Lead, TextForm};
@@ -11,6 +10,7 @@ use protocol::hash::{HASH_VERSION, RoutingKey, RoutingNamespace, Token};
 use protocol::id::{EngineId, Incarnation, NodeId, RequestId, TenantId};
 use protocol::machine::Machine;
 use protocol::op::Kv;
+use protocol::plan::{EngineProfile, Role};
 use protocol::prompt::*;
 use protocol::time::{Span, Time};
 use protocol::wire::handshake::VERSION;
@@ -61,6 +61,7 @@ struct Entry {
     now: Time,
     ask: Option<Ask>,
     open: Option<ServeRequest>,
+    prefill: Option<Box<ServeRequest>>,
     answers: Vec<ServeAnswer>,
     stuck: bool,
 }
@@ -69,9 +70,18 @@ impl Entry {
     /// With the serving nodes `1..=nodes`.
     fn new(nodes: u8) -> Self {
         let (router, index, loads) = Router::new(router::Config::new(node(0), FIRST));
-        let context = Arc::new(Context::new((node(0), FIRST), (index, loads), Policy::Kv, 1));
+        let context = Arc::new(Context::new((node(0), FIRST), (index, loads), Policy::KV, 1));
         let (now, answers) = (Time(1), Vec::new());
-        let mut entry = Self { router, context, now, ask: None, open: None, answers, stuck: false };
+        let mut entry = Self {
+            router,
+            context,
+            now,
+            ask: None,
+            open: None,
+            prefill: None,
+            answers,
+            stuck: false,
+        };
         (1..=nodes).for_each(|n| entry.member(node(n), |_| {}));
         entry
     }
@@ -96,6 +106,7 @@ impl Entry {
             version: Some(VERSION),
             contact: Contact::default(),
             engines: vec![engine],
+            profile: protocol::plan::Profile::default(),
             owed_bytes: 0,
             blocks: [0; 3],
         };
@@ -104,7 +115,7 @@ impl Entry {
     }
 
     fn start(&mut self, prompt: Prompt) {
-        let (route, mut out) = (Route { routing: [1; 32], key: key(), only: None }, Vec::new());
+        let (route, mut out) = (Route::new([1; 32], key()), Vec::new());
         self.answers.clear();
         self.ask = Some(Ask::start(self.context.clone(), prompt, route, self.now, &mut out));
         self.take(out);
@@ -125,7 +136,8 @@ impl Entry {
                 ask::Out::Open(request) => assert!(self.open.replace(*request).is_none()),
                 ask::Out::Close => assert!(self.open.take().is_some()),
                 ask::Out::Answer(answer) => self.answers.push(answer),
-                ask::Out::Setback(..) => {}
+                ask::Out::Prefill(request) => self.prefill = request,
+                ask::Out::Setback(..) | ask::Out::Announce(_) | ask::Out::Late(_) => {}
                 ask::Out::Stuck => self.stuck = true,
             }
         }
@@ -158,7 +170,9 @@ impl Entry {
 
     /// The last answer of a request that is over and holds nothing.
     fn end(&self) -> &ServeAnswer {
-        assert!(self.ask.as_ref().unwrap().is_over() && self.open.is_none());
+        assert!(
+            self.ask.as_ref().unwrap().is_over() && self.open.is_none() && self.prefill.is_none()
+        );
         assert_eq!(self.answers.iter().filter(|answer| answer.is_last()).count(), 1);
         self.answers.last().unwrap()
     }
@@ -382,4 +396,37 @@ fn deaths_of_nodes_do_not_count_against_a_prompt() {
     entry.end();
     entry.start(prompt(1));
     assert_eq!(entry.open.unwrap().crashes, 0);
+}
+
+#[test]
+fn a_prefill_elsewhere_counts_as_computed_and_its_loss_costs_no_attempt() {
+    let mut entry = Entry::new(0);
+    for (n, role) in [(1, Role::Prefill), (2, Role::Decode)] {
+        let engine = EngineProfile { engine: EngineId(0), role, dram_blocks: 1000 };
+        entry.member(node(n), |view| view.profile.engines = vec![engine]);
+    }
+    let long = |family: u32| {
+        let tokens: Vec<Token> = (0..1000).map(|n| Token(family * 1000 + n)).collect();
+        Prompt {
+            prefix: Arc::new(key().chain(&[], &tokens)),
+            tokens: Arc::new(tokens),
+            ..prompt(0)
+        }
+    };
+    entry.start(long(1));
+    let (prefill, decode) = (entry.prefill.clone().unwrap(), entry.open.clone().unwrap());
+    assert_eq!(
+        (prefill.prompt.limits.max_tokens, decode.placed.plan.sources[0].node),
+        (1, node(1))
+    );
+    entry.give(ask::In::Prefill(None));
+    assert_eq!((entry.target(), entry.open.as_ref().unwrap().wait), (Some(node(2)), Span::ZERO));
+    entry.give(ask::In::Cancel);
+
+    entry.start(long(2));
+    entry.give(ask::In::Prefill(Some(ServeAnswer::Item(started(700)))));
+    let prompt = PromptSources { dram: 900, peer: 92, computed: 8, ..PromptSources::default() };
+    entry.item(StreamItem::Started(Started { serving_node: node(2), prompt, queued: Span::ZERO }));
+    let [ServeAnswer::Item(StreamItem::Started(told))] = &entry.answers[..] else { panic!() };
+    assert_eq!((told.prompt.cached(), told.prompt.computed, &entry.prefill), (300, 700, &None));
 }

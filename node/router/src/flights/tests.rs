@@ -1,21 +1,11 @@
 use super::*;
-use crate::Policy;
 use crate::testing::*;
+use crate::{Params, Policy};
 
-fn flight(names: &[PrefixHash], skipped: usize) -> Flight {
-    Flight {
-        node: node(1),
-        incarnation: FIRST,
-        engine: EngineId(0),
-        storage: None,
-        skipped,
-        granules: names.into(),
-        tokens: 0,
-        placed: Time::ZERO,
-        done: Time::ZERO,
-        expires: ms(1),
-        own: false,
-    }
+fn flight(names: &[PrefixHash], skipped: u32) -> Flight {
+    let (target, hashes) = (view(1).target(report().engine), names.into());
+    let what = Announcement { target, cached: skipped * 64, computed: 0, eta: Span::ZERO, hashes };
+    Flight::new(what, Time::ZERO, Span::millis(1))
 }
 
 #[test]
@@ -37,19 +27,18 @@ fn a_placement_weighs_until_a_heartbeat_contains_it() {
     let queue = |world: &World, n: u8| {
         let other = prompt(9, 0, 640);
         let query = crate::Query { avoid: &[node(1 - n)], ..query(&other, 640) };
-        let placed =
-            crate::place(&world.index, &world.loads, &query, Policy::Kv, 0, world.now).unwrap();
+        let placed = world.prices(&query, Policy::KV).place(0, None).map(|it| it.placed).unwrap();
         placed.plan.estimate.queue_ms
     };
     let names = prompt(1, 0, tokens);
     let (target, placed) = world.kv(&names, tokens, 1);
     assert_eq!(queue(&world, target), 0.0);
     let guard = world.loads.placed(&placed, &names, world.now);
-    assert_eq!(queue(&world, target), 1_000.0);
+    assert_eq!(queue(&world, target), 1_010.0, "with the decode part of its step");
     assert_eq!(queue(&world, 1 - target), 0.0);
     world.now += Span::millis(50);
     world.load(target, |_| {});
-    assert_eq!(queue(&world, target), 1_000.0, "this heartbeat left before the request came");
+    assert_eq!(queue(&world, target), 1_010.0, "this heartbeat left before the request came");
     world.now += Span::millis(500);
     world.load(target, |load| load.prefill_tokens = 7_000);
     assert_eq!(queue(&world, target), 700.0, "contained: counted once");
@@ -69,7 +58,7 @@ fn a_dropped_placement_never_was_and_a_started_one_lingers() {
         (to, placed.plan.estimate.computed_tokens)
     };
     assert_eq!(computed(&world), (target, 10_000));
-    world.loads.placed(&placed, &names, world.now).started(world.now);
+    world.loads.placed(&placed, &names, world.now).0.started(world.now);
     assert_eq!(computed(&world), (target, 10_000 - 9_984), "its prefix counts as cached");
     let mut world = world;
     world.now += Span::millis(1_001);
@@ -83,23 +72,20 @@ fn a_prompt_too_short_for_the_index_is_forgotten_once_it_has_started() {
     for (tokens, left) in [(48, 0), (64, 1)] {
         let names = prompt(7, 0, tokens);
         let (_, placed) = world.kv(&names, tokens, 1);
-        let flight = world.loads.placed(&placed, &names, world.now);
-        assert_eq!(world.loads.flights().len(), 1, "it weighs on its target until then");
+        let (flight, _) = world.loads.placed(&placed, &names, world.now);
+        assert_eq!(world.loads.flights().own.len(), 1, "it weighs on its target until then");
         flight.started(world.now);
-        assert_eq!(world.loads.flights().len(), left);
+        assert_eq!(world.loads.flights().own.len(), left);
     }
 }
 
 #[test]
 fn flights_are_bounded() {
-    let loads = Loads::new(Params::default());
-    let names = crate::index::granules(&prompt(1, 0, 64));
-    for _ in 0..MAX_FLIGHTS + 100 {
-        loads.add_flight(Time::ZERO, flight(&names, 0));
+    let (mut flights, names) = (Flights::default(), granules(&prompt(1, 0, 64)));
+    for _ in 0..OWN_MAX + 100 {
+        flights.add_own(flight(&names, 0));
     }
-    let mut count = 0;
-    loads.each_flight(Time::ZERO, |_| count += 1);
-    assert_eq!(count, MAX_FLIGHTS);
-    loads.add_flight(ms(2), flight(&names, 0));
-    assert!(loads.flights().len() <= 1, "expired ones made room");
+    assert_eq!(flights.at(Time::ZERO).count(), OWN_MAX);
+    flights.add_own(Flight { placed: ms(2), ..flight(&names, 0) });
+    assert_eq!(flights.own.len(), 1, "expired ones made room");
 }

@@ -2,9 +2,9 @@ use super::*;
 use crate::testing::*;
 use crate::{In, Params};
 use proptest::prelude::*;
-use protocol::event::{EventRun, Holder, MemberView};
-use protocol::id::{EngineId, Incarnation};
-use protocol::time::Span;
+use protocol::event::MemberView;
+use protocol::id::Incarnation;
+use protocol::plan::Announcement;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Places `n` prompts at one instant, each counted at once; prompts per node, and how many of
@@ -81,22 +81,141 @@ fn a_cached_prefix_wins_and_a_busy_holder_is_left() {
     assert_eq!((source.node, source.start, source.end), (node(2), 0, 3_984));
 }
 
+/// Node 3 tells that it has placed a cold prompt on node 1.
+fn announce(world: &mut World, names: &[PrefixHash], eta: Span) {
+    let (target, computed) = (view(1).target(report().engine), names.len() as u32 * 16);
+    let placed = vec![Announcement { target, cached: 0, computed, eta, hashes: granules(names) }];
+    world.handle(In::Placed { by: node(3), placed });
+}
+
 #[test]
-fn a_prefix_under_way_elsewhere_attracts() {
-    let mut world = World::new(3, Params::default());
+fn a_prefix_under_way_attracts_or_is_awaited_elsewhere() {
+    let mut world = World::new(4, Params::default());
     let names = prompt(1, 0, 8_000);
-    let EventRun::Stored { storage, first, hashes, .. } = stored(ENGINE, &names, 0, 7_936) else {
-        unreachable!()
-    };
-    let eta = Span::millis(300);
-    world.learn(1, &[EventRun::Computing { storage, engine: EngineId(0), eta, first, hashes }]);
+    announce(&mut world, &names, Span::millis(800));
     let (to, placed) = world.kv(&names, 8_000, 3);
-    assert_eq!((to, placed.plan.estimate.local_tokens), (1, 7_936));
-    assert!((placed.plan.estimate.onboard_ms - 300.0).abs() < 1.0, "it waits for it");
+    assert_eq!((to, placed.plan.estimate.local_tokens), (1, 7_984));
+    assert_eq!(placed.plan.estimate.onboard_ms, 800.0, "it waits for it");
+    assert_ne!(world.kv(&prompt(2, 0, 8_000), 8_000, 3).0, 1, "others keep away");
+
+    (0..4).for_each(|n| world.role(n, Role::Auto));
+    world.load(1, |load| (load.seats, load.running) = (4, 8));
+    let elsewhere = world.prices(&query(&names, 8_000), Policy::KV).place(3, None).unwrap();
+    assert_ne!(elsewhere.placed.plan.prefill.node, node(1));
+    assert_eq!((elsewhere.placed.plan.sources[0].node, elsewhere.prefill), (node(1), None));
+    assert!(elsewhere.wait > Span::millis(800));
+
     world.now += Span::secs(5);
-    assert_eq!(world.kv(&names, 8_000, 3).1.plan.estimate.local_tokens, 0, "it never came");
-    world.learn(2, &[stored(Holder::Computing(EngineId(0)), &names, 0, 7_936)]);
-    assert_eq!(world.kv(&names, 8_000, 3).0, 2);
+    assert_eq!(world.kv(&names, 8_000, 3).1.plan.estimate.computed_tokens, 8_000, "it never came");
+}
+
+#[test]
+fn a_flood_of_invented_placements_delays_by_a_bounded_time_until_the_next_heartbeat() {
+    let mut world = World::new(4, Params::default());
+    (0..1000).for_each(|n| announce(&mut world, &prompt(n + 9, 0, 8_000), Span::secs(9_999)));
+    let names = prompt(1, 0, 640);
+    let queue = |world: &World| world.explain(&query(&names, 640)).candidates[1].estimate.queue_ms;
+    assert_eq!((queue(&world), world.loads.flights().at(world.now).count()), (2_000.0, 256));
+    world.now += Span::millis(500);
+    world.load(1, |_| {});
+    assert_eq!(queue(&world), 0.0);
+}
+
+#[test]
+fn a_node_that_is_slower_than_it_claims_is_named_once_left_and_tried_again() {
+    let mut world = World::new(2, Params::default());
+    world.load(1, |load| (load.prefill_rate, load.decode_ms) = (1e30, f32::NAN));
+    let mut named = Vec::new();
+    for n in 1..=3 {
+        let names = prompt(n, 0, 4_000);
+        let (to, placed) = world.kv(&names, 4_000, n);
+        assert_eq!(to, 1);
+        let (flight, _) = world.loads.placed(&placed, &names, world.now);
+        world.now += Span::secs(2);
+        named.push(flight.started(world.now).is_some());
+    }
+    assert_eq!(named, [false, false, true]);
+    assert_eq!(world.kv(&prompt(4, 0, 4_000), 4_000, 0).0, 0);
+    world.now += Span::secs(60);
+    assert_eq!(world.kv(&prompt(4, 0, 4_000), 4_000, 0).0, 1);
+}
+
+#[test]
+fn roles_split_long_prompts_and_give_way_when_no_other_engine_is_left() {
+    let mut world = World::new(2, Params::default());
+    world.role(0, Role::Prefill);
+    world.role(1, Role::Decode);
+    let names = prompt(1, 0, 8_000);
+    let nodes = |world: &World, tokens| {
+        let it = world.prices(&query(&names, tokens), Policy::KV).place(0, None).unwrap();
+        (it.prefill.map(|placed| placed.plan.prefill.node), it.placed.plan.prefill.node)
+    };
+    assert_eq!(nodes(&world, 8_000), (Some(node(0)), node(1)));
+    assert_eq!(nodes(&world, 200), (None, node(1)));
+    for (dead, left) in [(0, 1), (1, 0)] {
+        world.change(dead, |view| view.state = MemberState::Dead);
+        assert_eq!(nodes(&world, 8_000), (None, node(left)));
+        world.change(dead, |view| view.state = MemberState::Alive);
+    }
+}
+
+#[test]
+fn without_a_decode_role_a_prompt_is_split_only_beside_running_answers() {
+    let mut world = World::new(2, Params::default());
+    world.role(0, Role::Prefill);
+    world.role(1, Role::Auto);
+    let names = prompt(1, 0, 8_000);
+    let splits = |world: &World| {
+        world.prices(&query(&names, 8_000), Policy::KV).place(0, None).unwrap().prefill.is_some()
+    };
+    assert!(!splits(&world));
+    world.load(1, |load| load.running = 20);
+    assert!(splits(&world));
+}
+
+#[test]
+fn labels_taints_and_time_targets_choose_and_refuse() {
+    let mut world = World::new(3, Params::default());
+    world.change(0, |view| view.profile.taints = vec!["batch".into()]);
+    world.change(1, |view| view.profile.labels = vec!["rack=a".into()]);
+    world.change(2, |view| view.contact.site = "edge".into());
+    world.load(1, |load| load.decode_ms = 40.0);
+    world.load(2, |load| load.prefill_rate = 8_000.0);
+    let names = prompt(1, 0, 4_000);
+    let to = |needs: Needs| {
+        let query = Query { needs: &needs, ..query(&names, 4_000) };
+        world.prices(&query, Policy::KV).place(0, None).map(|it| it.placed.plan.prefill.node.0[0])
+    };
+    let require = |label: &str| Needs { require: vec![label.into()], ..Needs::default() };
+    let prefer =
+        |label: &str, share| Needs { prefer: [(label.into(), share)].into(), ..Needs::default() };
+    assert_eq!(to(Needs::default()), Ok(1));
+    assert_eq!([require("batch"), require("site=edge")].map(to), [Ok(0), Ok(2)]);
+    assert_eq!(
+        [prefer("site=edge", 0.5), prefer("rack=a", -0.5), prefer("batch", 0.2)].map(to),
+        [Ok(2), Ok(2), Ok(0)]
+    );
+    assert!(
+        matches!(to(require("rack=b")), Err(Refusal::Unsupported(why)) if why.contains("rack=b"))
+    );
+    assert_eq!(to(Needs { itl_ms: Some(20.0), ..Needs::default() }), Ok(2));
+    let impossible = Needs { ttft_ms: Some(5.0), ..Needs::default() };
+    assert_eq!(to(impossible.clone()), Ok(1));
+    assert!(matches!(to(Needs { refuse: true, ..impossible }), Err(Refusal::Busy { .. })));
+}
+
+#[test]
+fn another_site_gets_a_request_only_when_that_saves_more_than_the_hop_and_rates_count_at_once() {
+    let mut world = World::new(2, Params::default());
+    world.change(1, |view| view.contact.site = "far".into());
+    world.path(1, 50.0, 12.5e6);
+    let names = prompt(1, 0, 8_000);
+    world.cache(1, &names, 8_000);
+    assert_eq!([256, 8_000].map(|tokens| world.kv(&names, tokens, 0).0), [0, 1]);
+    let cold = prompt(2, 0, 4_000);
+    assert_eq!(world.kv(&cold, 4_000, 0).0, 0);
+    world.load(0, |load| load.prefill_rate /= 2.0);
+    assert_eq!(world.kv(&cold, 4_000, 0).0, 1);
 }
 
 #[test]
@@ -119,11 +238,11 @@ fn only_usable_nodes_are_chosen() {
         for policy in Policy::ALL {
             for seed in 0..8 {
                 let placed = world.place(&names, 4_000, policy, seed).unwrap();
-                assert_eq!(placed.plan.prefill.node, node(0), "{policy}: {why}");
+                assert_eq!(placed.plan.prefill.node, node(0), "{policy:?}: {why}");
             }
         }
         let query = query(&names, 4_000);
-        let explained = explain(&world.index, &world.loads, &query, Policy::Kv, 0, world.now);
+        let explained = world.explain(&query);
         assert!(explained.candidates.iter().any(|c| c.excluded == Some(why)), "{explained:?}");
     }
 }
@@ -145,15 +264,15 @@ fn nobody_to_serve_is_told_apart_from_too_long() {
     let mut world = World::new(1, Params::default());
     let names = prompt(1, 0, 640);
     let other = Query { routing: [9; 32], ..query(&names, 640) };
-    let refused = place(&world.index, &world.loads, &other, Policy::Kv, 0, world.now);
+    let refused = world.prices(&other, Policy::KV).place(0, None).map(|it| it.placed);
     assert_eq!(refused, Err(Refusal::NoTarget { model: "m".into() }));
-    let refused = world.place(&names, 131_072, Policy::Kv, 0);
+    let refused = world.place(&names, 131_072, Policy::KV, 0);
     assert_eq!(refused, Err(Refusal::TooLong { tokens: 131_072, limit: 131_072 }));
     let avoid = [node(0)];
     let avoided = Query { avoid: &avoid, ..query(&names, 640) };
-    assert!(place(&world.index, &world.loads, &avoided, Policy::Kv, 0, world.now).is_err());
+    assert!(world.prices(&avoided, Policy::KV).place(0, None).map(|it| it.placed).is_err());
     world.handle(In::Forget { node: node(0), incarnation: FIRST });
-    assert!(world.place(&names, 640, Policy::Kv, 0).is_err());
+    assert!(world.place(&names, 640, Policy::KV, 0).is_err());
 }
 
 #[test]
@@ -163,7 +282,7 @@ fn round_robin_takes_turns_and_fetches_nothing() {
     world.cache(1, &names, 3_968);
     let mut seen = Vec::new();
     for seed in 0..6 {
-        let placed = world.place(&names, 4_000, Policy::RoundRobin, seed).unwrap();
+        let placed = world.place(&names, 4_000, policy("round-robin"), seed).unwrap();
         assert!(placed.plan.sources.is_empty());
         seen.push(placed.plan.prefill.node.0[0]);
         drop(world.loads.placed(&placed, &names, world.now));
@@ -187,10 +306,10 @@ fn the_other_policies_do_what_they_say() {
         }
         nodes
     };
-    assert_eq!(spread(&world, Policy::LeastLoaded), BTreeMap::from([(0, 400)]));
-    let random = spread(&world, Policy::Random);
+    assert_eq!(spread(&world, policy("least-loaded")), BTreeMap::from([(0, 400)]));
+    let random = spread(&world, policy("random"));
     assert!((0..4).all(|n| (60..140).contains(&random[&n])), "{random:?}");
-    let two = spread(&world, Policy::PowerOfTwo);
+    let two = spread(&world, policy("power-of-two"));
     assert!(two[&0] > two[&1] && two[&1] > two[&2], "{two:?}");
     assert!(!two.contains_key(&3), "the most loaded loses every pair: {two:?}");
 }
@@ -204,7 +323,10 @@ fn sessions_stay_at_home() {
         let session = SessionId::new(&format!("s{n}")).unwrap();
         let query = Query { session: Some(&session), ..query(&names, 640) };
         let at = |seed| {
-            place(&world.index, &world.loads, &query, Policy::Session, seed, world.now)
+            world
+                .prices(&query, policy("session"))
+                .place(seed, None)
+                .map(|it| it.placed)
                 .unwrap()
                 .plan
                 .prefill
@@ -219,24 +341,26 @@ fn sessions_stay_at_home() {
     for (name, home) in &homes {
         let session = SessionId::new(name).unwrap();
         let query = Query { session: Some(&session), ..query(&names, 640) };
-        let now = place(&world.index, &world.loads, &query, Policy::Session, 1, world.now).unwrap();
+        let now =
+            world.prices(&query, policy("session")).place(1, None).map(|it| it.placed).unwrap();
         assert!(*home == 3 || now.plan.prefill.node == node(*home), "only the dead one's move");
     }
 }
 
 #[test]
-fn equals_are_drawn_by_the_seed_and_explained() {
+fn equals_are_decided_by_the_prefix_and_explained() {
     let world = World::new(4, Params::default());
     let names = prompt(1, 0, 640);
-    let chosen: BTreeSet<u8> = (0..64).map(|seed| world.kv(&names, 640, seed).0).collect();
-    assert_eq!(chosen.len(), 4);
+    let by_seed: BTreeSet<u8> = (0..64).map(|seed| world.kv(&names, 640, seed).0).collect();
+    let by_name: BTreeSet<u8> = (1..64).map(|n| world.kv(&prompt(n, 0, 640), 640, 0).0).collect();
+    assert_eq!((by_seed.len(), by_name.len()), (1, 4));
     for seed in 0..16 {
         let query = query(&names, 640);
-        let explained = explain(&world.index, &world.loads, &query, Policy::Kv, seed, world.now);
+        let explained = world.prices(&query, Policy::KV).explain(seed, None);
         let (to, placed) = world.kv(&names, 640, seed);
         let winner = &explained.candidates[explained.winner.unwrap()];
         assert_eq!(winner.node, node(to).to_string());
-        assert_eq!(winner.estimate, placed.plan.estimate);
+        assert_eq!(winner.estimate.estimate(), placed.plan.estimate);
         assert_eq!(explained.why, placed.outcome);
         assert_eq!(explained.granules, 10);
     }

@@ -1,0 +1,119 @@
+//! How fast engines and the paths between nodes are.
+
+use crate::Params;
+use crate::loads::{Node, Path};
+use protocol::event::EngineReport;
+use protocol::id::NodeId;
+
+/// An engine's speed, with what it has not measured filled in.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) struct Speed {
+    /// Tokens per second at short context.
+    pub(crate) prefill: f64,
+    /// Extra nanoseconds per new token and context token.
+    pub(crate) attention_ns: f64,
+    /// Milliseconds per decode step.
+    pub(crate) decode_ms: f64,
+}
+
+impl Speed {
+    /// What an unmeasured engine is taken for: the best that any of `reports` measured, else the
+    /// defaults.
+    pub(crate) fn best<'a>(
+        reports: impl Iterator<Item = &'a EngineReport>,
+        params: &Params,
+    ) -> Self {
+        let (mut prefill, mut decode) = (0f32, f32::INFINITY);
+        for load in reports.map(|report| report.load) {
+            if load.prefill_rate.is_finite() {
+                prefill = prefill.max(load.prefill_rate);
+            }
+            if load.decode_ms > 0.0 {
+                decode = decode.min(load.decode_ms);
+            }
+        }
+        Self {
+            prefill: if prefill > 0.0 { f64::from(prefill) } else { params.prefill_tokens_s },
+            attention_ns: 0.0,
+            decode_ms: if decode.is_finite() { f64::from(decode) } else { params.decode_ms },
+        }
+    }
+
+    /// The speed of an engine.
+    pub(crate) fn of(report: &EngineReport, unmeasured: Self, params: &Params) -> Self {
+        let load = report.load;
+        let or = |value: f32, default: f64| {
+            if value.is_finite() && value > 0.0 { f64::from(value) } else { default }
+        };
+        let decode_ms = or(load.decode_ms, unmeasured.decode_ms);
+        match params.assume_prefill_tokens_s {
+            Some(prefill) => Self { prefill: prefill.max(1e-3), attention_ns: 0.0, decode_ms },
+            None => Self {
+                prefill: or(load.prefill_rate, unmeasured.prefill),
+                attention_ns: or(load.attention_ns, unmeasured.attention_ns),
+                decode_ms,
+            },
+        }
+    }
+
+    /// Milliseconds to compute `new` tokens after `context` others: linear work, and attention of
+    /// each new token to all before it.
+    pub(crate) fn prefill_ms(&self, new: u32, context: u32) -> f64 {
+        let (new, context) = (f64::from(new), f64::from(context));
+        let pairs = new * context + new * new / 2.0;
+        new / self.prefill * 1e3 + pairs * self.attention_ns * 1e-6
+    }
+}
+
+/// Speed of the way between two nodes.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) struct Way {
+    pub(super) rtt_ms: f64,
+    pub(super) bytes_s: f64,
+}
+
+impl Way {
+    fn new(path: Option<Path>, params: &Params) -> Option<Self> {
+        let path = path.unwrap_or(Path { rtt_ms: 0.0, bytes_s: 0.0, reachable: true });
+        let or = |value: f64, default: f64| {
+            if value.is_finite() && value > 0.0 { value } else { default }
+        };
+        path.reachable.then(|| Self {
+            rtt_ms: or(f64::from(path.rtt_ms), params.rtt_ms),
+            bytes_s: params
+                .assume_bandwidth_bytes_s
+                .unwrap_or(or(path.bytes_s, params.bandwidth_bytes_s)),
+        })
+    }
+
+    /// From here to a node; `None` if there is none.
+    pub(super) fn to(node: &Node, params: &Params) -> Option<Self> {
+        Self::new(node.path, params)
+    }
+
+    /// Only the ways from here are measured. Between two others the worse of both is taken, unless
+    /// both lie in one other site.
+    pub(super) fn between(
+        from: &Node,
+        to: &Node,
+        (me, site): (NodeId, &str),
+        params: &Params,
+    ) -> Option<Self> {
+        if to.view.node == me {
+            return Self::to(from, params);
+        }
+        if from.view.node == me {
+            return Self::to(to, params);
+        }
+        let (a, b) = (Self::to(from, params)?, Self::to(to, params)?);
+        if from.site() == to.site() && from.site() != site {
+            return Self::new(None, params);
+        }
+        Some(Self { rtt_ms: a.rtt_ms.max(b.rtt_ms), bytes_s: a.bytes_s.min(b.bytes_s) })
+    }
+
+    /// Milliseconds until so many bytes have been asked for and sent.
+    pub(super) fn ms(&self, bytes: f64) -> f64 {
+        self.rtt_ms + bytes / self.bytes_s.max(1.0) * 1e3
+    }
+}

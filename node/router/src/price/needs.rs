@@ -1,0 +1,111 @@
+//! Which engines a prompt cannot or should not go to.
+
+use super::{Priced, Prices, Query};
+use crate::cost::Pricing;
+use crate::loads::Node;
+use protocol::event::{EngineReport, MemberState};
+use protocol::plan::{Needs, Role};
+use protocol::prompt::Refusal;
+use protocol::time::Span;
+
+/// Why an engine is no candidate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Why {
+    Model,
+    Label,
+    Taint,
+    State(MemberState),
+    Unreachable,
+    Avoided,
+    Context(u32),
+    Role,
+    Slow,
+}
+
+impl Why {
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Self::Model => "serves another model",
+            Self::Label => "lacks a required label",
+            Self::Taint => "has a taint that the request does not name",
+            Self::State(MemberState::Suspect) => "not heard lately",
+            Self::State(MemberState::Draining) => "draining",
+            Self::State(MemberState::Left) => "left",
+            Self::State(_) => "dead",
+            Self::Unreachable => "no path from here",
+            Self::Avoided => "was tried already",
+            Self::Context(_) => "prompt exceeds its context",
+            Self::Role => "only prefills",
+            Self::Slow => "would miss the TTFT or ITL target",
+        }
+    }
+}
+
+/// A node's site is its label `site=NAME`.
+fn has(node: &Node, label: &str) -> bool {
+    let profile = &node.view.profile;
+    label.strip_prefix("site=") == Some(node.site())
+        || profile.labels.iter().chain(&profile.taints).any(|it| it == label)
+}
+
+/// Why an engine need not be priced.
+pub(super) fn exclusion(node: &Node, report: &EngineReport, query: &Query<'_>) -> Option<Why> {
+    let Needs { require, prefer, .. } = query.needs;
+    let named = |taint| require.contains(taint) || prefer.contains_key(taint);
+    let reasons = [
+        (report.routing != query.routing, Why::Model),
+        (!require.iter().all(|label| has(node, label)), Why::Label),
+        (!node.view.profile.taints.iter().all(named), Why::Taint),
+        (node.view.state != MemberState::Alive, Why::State(node.view.state)),
+        (node.view.node != query.me && !node.reachable(), Why::Unreachable),
+        (query.avoid.contains(&node.view.node), Why::Avoided),
+        // The answer needs at least one token of room; an engine that reports 0 did not say.
+        (report.context != 0 && query.tokens >= report.context, Why::Context(report.context)),
+    ];
+    reasons.into_iter().find_map(|(holds, why)| holds.then_some(why))
+}
+
+/// Applies preferred labels, and leaves out engines for their role or their speed while others remain.
+pub(super) fn apply(needs: &Needs, engines: &[Pricing<'_>], priced: &mut [Priced]) {
+    let decodes = priced.iter().any(|one| one.role != Role::Prefill);
+    for (engine, one) in engines.iter().zip(&mut *priced) {
+        for (_, share) in needs.prefer.iter().filter(|(label, _)| has(engine.node, label)) {
+            one.choice.terms.cost_ms *= 1.0 - share;
+        }
+        let slow = needs.ttft_ms.is_some_and(|most| one.choice.terms.ttft_ms() > most)
+            || needs.itl_ms.is_some_and(|most| engine.speed.decode_ms > most);
+        one.excluded = (decodes && one.role == Role::Prefill)
+            .then_some(Why::Role)
+            .or(slow.then_some(Why::Slow));
+    }
+    if !needs.refuse && priced.iter().all(|one| one.excluded.is_some()) {
+        for one in priced {
+            one.excluded.take_if(|why| *why == Why::Slow);
+        }
+    }
+}
+
+impl Prices<'_> {
+    /// Why there is no candidate.
+    pub(super) fn refusal(&self) -> Refusal {
+        let reasons =
+            || self.excluded.iter().map(|(_, why, _)| *why).filter(|why| *why != Why::Model);
+        let limit = |why| if let Why::Context(limit) = why { Some(limit) } else { None };
+        let (model, tokens) = (self.query.model, self.query.tokens);
+        if reasons().any(|why| why == Why::Slow) {
+            Refusal::Busy { retry_after: Span::secs(1) }
+        } else if let Some(limit) = reasons().filter_map(limit).max() {
+            Refusal::TooLong { tokens, limit }
+        } else if !self.query.needs.require.is_empty()
+            && reasons().next().is_some()
+            && reasons().all(|why| matches!(why, Why::Label | Why::Taint))
+        {
+            Refusal::Unsupported(format!(
+                "no node that serves {model} has the labels {:?} and no other taint; `dynamo-node status --json` lists them",
+                self.query.needs.require
+            ))
+        } else {
+            Refusal::NoTarget { model: model.to_owned() }
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! `bench replay`: its options, and the runs that they mean.
+
+use crate::cli::path;
+use crate::config::{PlacementConfig, Spec};
+use crate::fault::Fault;
+use crate::print::print;
+use crate::python;
+use crate::sim::{read_scenario, read_trace, unfit, warn_of_omissions};
+use load::client::Client;
+use load::replay::live::Cluster;
+use load::replay::simulated::{Run, run_all};
+use load::replay::{Arm, Report, Slo};
+use protocol::id::Target;
+use router::external::{Outcome, Question};
+use sim::{External, Player, Scenario, Trace};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+const AGENTS: &str = include_str!("../sim/scenarios/agents.toml");
+/// Longest wait for one answer of a running node.
+const ANSWER_WITHIN: Duration = Duration::from_secs(600);
+
+/// Options of `bench replay`.
+#[derive(clap::Args, Debug)]
+pub(crate) struct Replay {
+    /// JSON lines of requests (Mooncake) or of agent sessions, or Azure's CSV; may be gzipped. Without it
+    /// the scenario's agents are generated.
+    #[arg(value_parser = path())]
+    trace: Option<PathBuf>,
+    /// Cluster and workload (TOML) [default: coding agents on four GPU servers].
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    scenario: Option<PathBuf>,
+    /// Sessions at once, one load each (closed loop). Without it a trace's requests are sent at their
+    /// recorded times (open loop).
+    #[arg(long, value_delimiter = ',', value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    sessions: Vec<u32>,
+    /// Policies to compare. `all-knowing:NAME` gives one the true state of every node, and
+    /// `no-priority:NAME` hides the requests' priorities from it.
+    #[arg(long, value_delimiter = ',', default_value = "round-robin,kv", conflicts_with = "node")]
+    policy: Vec<String>,
+    /// Runs of each policy and load.
+    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    seeds: u16,
+    /// Seconds during which requests are sent, instead of the scenario's.
+    #[arg(long, value_name = "N")]
+    seconds: Option<u32>,
+    /// Play the trace on these running nodes instead of a simulated cluster.
+    #[arg(long, value_delimiter = ',', value_name = "URL", requires = "trace")]
+    node: Vec<String>,
+    /// Their model [default: the first that they list].
+    #[arg(long, value_name = "NAME", requires = "node")]
+    model: Option<String>,
+    /// File with an API key for them.
+    #[arg(long, env = "DYNAMO_API_KEY_FILE", value_name = "FILE", value_parser = path())]
+    api_key_file: Option<PathBuf>,
+    /// Longest TTFT within the SLO.
+    #[arg(long, default_value_t = 500, value_name = "MS")]
+    slo_ttft_ms: u32,
+    /// Longest mean ITL within the SLO.
+    #[arg(long, default_value_t = 50, value_name = "MS")]
+    slo_itl_ms: u32,
+    /// Also write a report with plots.
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    html: Option<PathBuf>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// A Python policy for the simulator, which waits for each answer.
+struct Blocking(python::Policy, Handle);
+
+impl External for Blocking {
+    fn choose(&self, question: &Question) -> Option<Target> {
+        self.1.block_on(self.0.choose(question))
+    }
+
+    fn observe(&self, outcome: &Outcome) {
+        self.0.observe(outcome);
+    }
+}
+
+pub(crate) async fn run(args: Replay) -> Result<(), Fault> {
+    crate::logging::start(&crate::config::LogConfig::default())?;
+    let trace = args.trace.as_deref().map(read_trace).transpose()?;
+    let loads = args.loads(trace.as_ref())?;
+    let unwritable = |file: &Path, error| {
+        Fault::usage(format!("cannot write {}: {error}", file.display()), "check --html")
+    };
+    let page = args.html.as_deref().map(|file| {
+        // An older report stays until the new one is ready.
+        let opened = std::fs::File::options().append(true).create(true).open(file);
+        opened.map(|opened| (file, opened)).map_err(|error| unwritable(file, error))
+    });
+    let page = page.transpose()?;
+    let slo = Slo { ttft_ms: args.slo_ttft_ms.into(), itl_ms: args.slo_itl_ms.into() };
+    let (arms, place) = match &trace {
+        Some(trace) if !args.node.is_empty() => {
+            (args.live(trace, &loads, slo).await?, "running".to_owned())
+        }
+        _ => {
+            let arms = tokio::task::block_in_place(|| args.simulated(trace.as_ref(), &loads, slo))?;
+            (arms, format!("{} simulated", loads[0].1.nodes))
+        }
+    };
+    let what = args
+        .trace
+        .as_deref()
+        .and_then(Path::file_name)
+        .map_or("Generated agents".into(), |it| it.to_string_lossy());
+    let report = Report { title: format!("{what} on {place} nodes"), slo, arms };
+    match serde_json::to_string_pretty(&report) {
+        Ok(json) if args.json => print(json),
+        _ => print(report.table()),
+    }
+    page.map_or(Ok(()), |(file, mut page)| {
+        page.set_len(0)
+            .and_then(|()| page.write_all(report.html().as_bytes()))
+            .map_err(|error| unwritable(file, error))
+    })
+}
+
+impl Replay {
+    /// The sessions and the scenario of each load.
+    fn loads(&self, trace: Option<&Trace>) -> Result<Vec<(u32, Scenario)>, Fault> {
+        let mut base = self
+            .scenario
+            .as_deref()
+            .map_or_else(|| Scenario::parse(AGENTS).map_err(unfit), read_scenario)?;
+        base.seconds = self.seconds.unwrap_or(base.seconds);
+        let own =
+            [if trace.is_some() { base.workload.trace_sessions } else { base.workload.sessions }];
+        let load = |sessions: &u32| {
+            let mut scenario = base.clone();
+            (scenario.workload.sessions, scenario.workload.trace_sessions) = (*sessions, *sessions);
+            scenario.check().map(|()| (*sessions, scenario)).map_err(unfit)
+        };
+        let sessions = if self.sessions.is_empty() { &own[..] } else { &self.sessions };
+        let loads = sessions.iter().map(load).collect::<Result<Vec<_>, _>>()?;
+        trace.iter().for_each(|trace| warn_of_omissions(&trace.fit(&loads[0].1), &loads[0].1));
+        Ok(loads)
+    }
+
+    fn simulated(
+        &self,
+        trace: Option<&Trace>,
+        loads: &[(u32, Scenario)],
+        slo: Slo,
+    ) -> Result<Vec<Arm>, Fault> {
+        let runtime = &Handle::current();
+        let mut policies = Vec::new();
+        for name in &self.policy {
+            let (all_knowing, hidden) =
+                (name.strip_prefix("all-knowing:"), name.strip_prefix("no-priority:"));
+            let policy = all_knowing.or(hidden).unwrap_or(name);
+            let config = PlacementConfig {
+                policy: policy.into(),
+                python_timeout_ms: 10_000,
+                ..PlacementConfig::default()
+            };
+            let start = move || {
+                let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
+                let started = runtime.block_on(python::Policy::start(&config, folder.path()));
+                let policy =
+                    started.map_err(|fault| format!("{}; {}", fault.message(), fault.help()))?;
+                Ok(Arc::new(Blocking(policy.ok_or("it is not in Python")?, runtime.clone()))
+                    as Arc<dyn External>)
+            };
+            policies.push((Spec::parse(policy)?, all_knowing.is_some(), hidden.is_some(), start));
+        }
+        let mut runs = Vec::new();
+        for (_, load) in loads {
+            for (spec, all_knowing, hidden, start) in &policies {
+                let mut scenario = Scenario { policy: spec.built_in.name().into(), ..load.clone() };
+                scenario.all_knowing |= all_knowing;
+                scenario.workload.priorities_hidden |= hidden;
+                let external = spec.python.map(|_| start as _);
+                runs.extend((1..=self.seeds.into()).map(|seed| Run {
+                    scenario: scenario.clone(),
+                    seed,
+                    external,
+                }));
+            }
+        }
+        let samples = run_all(&runs, trace)
+            .map_err(|why| Fault::new(why, "`dynamo-node sim` explains violated invariants"))?;
+        let arms = loads
+            .iter()
+            .flat_map(|(sessions, _)| self.policy.iter().map(move |name| (name, *sessions)));
+        let arms = arms.zip(samples.chunks(self.seeds.into()));
+        Ok(arms.map(|((name, sessions), runs)| Arm::new(name, sessions, runs, slo)).collect())
+    }
+
+    async fn live(
+        &self,
+        trace: &Trace,
+        loads: &[(u32, Scenario)],
+        slo: Slo,
+    ) -> Result<Vec<Arm>, Fault> {
+        let entry = |node: &String| {
+            let url = crate::address::http_url(node, "")
+                .map_err(|why| Fault::usage(why, "check --node"))?;
+            Ok(url.as_str().trim_end_matches('/').to_owned())
+        };
+        let entries = self.node.iter().map(entry).collect::<Result<Vec<_>, Fault>>()?;
+        let client =
+            Client::with(crate::client::http(self.api_key_file.as_deref())?, ANSWER_WITHIN);
+        let mut model = self.model.clone();
+        for entry in &entries {
+            let help = "start the node, and check --node and --api-key-file";
+            model = model.or(client
+                .models(entry)
+                .await
+                .map_err(|error| Fault::new(error, help))?
+                .into_iter()
+                .next());
+        }
+        let model = model
+            .ok_or_else(|| Fault::new("the nodes serve no model", "start one with an engine"))?;
+        let (cluster, mut arms) = (Cluster { client, entries, model }, Vec::new());
+        for (sessions, scenario) in loads {
+            let mut runs = Vec::new();
+            for _ in 0..self.seeds {
+                let salt = u64::from_le_bytes(crate::startup::entropy()?).to_string();
+                let within = Duration::from_secs(scenario.seconds.into());
+                let (samples, failure) =
+                    cluster.play(Player::new(trace, scenario), within, &salt).await;
+                failure
+                    .iter()
+                    .for_each(|why| eprintln!("warning: requests failed; the first: {why}"));
+                runs.push(samples);
+            }
+            arms.push(Arm::new("live", *sessions, &runs, slo));
+        }
+        Ok(arms)
+    }
+}
