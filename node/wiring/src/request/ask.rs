@@ -9,7 +9,7 @@ use super::{Context, Route, count};
 use prefill::Prefill;
 use protocol::controls::Logprobs;
 use protocol::event::MemberState;
-use protocol::hash::Token;
+use protocol::hash::{PrefixHash, Token};
 use protocol::id::{NodeId, Target};
 use protocol::machine::Machine;
 use protocol::plan::{Announcement, Placed};
@@ -247,11 +247,11 @@ impl Ask {
     fn count_in(
         &self,
         placed: &Placed,
-        prompt: &Prompt,
+        prefix: &[PrefixHash],
         now: Time,
         out: &mut Vec<Out>,
     ) -> InFlight {
-        let (flight, announcement) = self.context.loads.placed(placed, &prompt.prefix, now);
+        let (flight, announcement) = self.context.loads.placed(placed, prefix, now);
         out.extend(announcement.map(Box::new).map(Out::Announce));
         flight
     }
@@ -261,7 +261,9 @@ impl Ask {
         // Once it is under way, a request is not refused for its time targets.
         (self.route.chosen, self.route.needs.refuse, self.handed_over) = (None, false, 0);
         let prefill = prefill.map(|placed| self.begin_prefill(&prompt, placed, now, out));
-        let flight = Some(self.count_in(&placed, &prompt, now, out));
+        // While it waits for a source it is not in the engine, so an equal prompt could not follow it there.
+        let prefix = if wait > Span::ZERO { &[] } else { prompt.prefix.as_slice() };
+        let flight = Some(self.count_in(&placed, prefix, now, out));
         self.prompt.controls.clone_from(&prompt.controls);
         let retry = self.losses.contains(&placed.plan.prefill) && self.looks < LOOKS_MAX;
         self.attempt = Some(Attempt {

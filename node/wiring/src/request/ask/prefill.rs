@@ -27,7 +27,7 @@ impl Ask {
         now: Time,
         out: &mut Vec<Out>,
     ) -> Box<ServeRequest> {
-        let flight = Some(self.count_in(&placed, prompt, now, out));
+        let flight = Some(self.count_in(&placed, &prompt.prefix, now, out));
         self.prefill = Some(Prefill { node: placed.plan.prefill.node, flight });
         self.handed_over = placed.plan.estimate.computed_tokens;
         let controls = Controls { lora: prompt.controls.lora.clone(), ..Controls::default() };
