@@ -149,7 +149,9 @@ impl Store {
         // Held before a slot is taken: that may evict, and the parent may be a leaf now.
         let parent_slot = arrival.parent.and_then(|parent| self.dram.find(&parent));
         parent_slot.into_iter().for_each(|slot| self.dram.hold(slot));
-        let Some(slot) = self.dram.take(out) else {
+        // No request needs a copy in DRAM: it can compute the block.
+        let slot = (!self.dram.would_break_pin(&arrival.stamp)).then(|| self.dram.take(out));
+        let Some(slot) = slot.flatten() else {
             parent_slot.into_iter().for_each(|slot| self.dram.unhold(slot));
             return None;
         };

@@ -1,6 +1,6 @@
 //! Which block goes next: by tenants' shares, pins, priority and the policy.
 
-use super::{Node, Tier};
+use super::{Node, Room, Tier};
 use crate::config::{Eviction, Retention};
 use crate::retain::{Claims, Rank, Stamp};
 use crate::turns::{UNKNOWN, Worth};
@@ -106,6 +106,13 @@ impl Tier {
             (standing == 2, rank.pin.is_some(), standing, Rank { share: 0, ..*rank })
         };
         (0..self.order.shares.len()).filter_map(first).min_by_key(order).copied()
+    }
+
+    /// Whether a copy of a block would break a pin, and its tenant has no guarantee that allows that.
+    pub(crate) fn would_break_pin(&self, stamp: &Stamp) -> bool {
+        let share = stamp.owner.as_ref().map_or(0, |owner| self.order.share_of(&owner.tenant));
+        let guaranteed = self.order.shares.get(share).is_some_and(|it| it.blocks < it.min);
+        matches!(self.room(), Room::Evicts { pinned: true, .. }) && !guaranteed
     }
 
     /// Whether a block that nobody has asked for yet may come in: it finds a free slot, or takes that of

@@ -77,6 +77,30 @@ fn reasoning_what_was_superseded_and_ended_sessions_go_first() {
     }
 }
 
+#[test]
+fn a_prompt_that_does_not_fit_beside_the_pins_in_dram_breaks_none() {
+    for fetched in [false, true] {
+        let mut world = World::new(hazard());
+        turn(&mut world, "t/a", &prompt(1, 200), 2);
+        world.order(Order::Pin(Blocks::Tenant(TenantId("t".into())), Span::secs(60)));
+        let long = prompt(2, 400);
+        let sources = fetched.then(|| world.source(384)).into_iter().collect();
+        let ask = Prepare { sources, ..ask(&mut world, "t/b", &long, 2) };
+        let lease = world.prepare(&long, ask).unwrap().lease;
+        for (op, blocks) in
+            world.fetches.iter().map(|(op, it)| (*op, it.1.len())).collect::<Vec<_>>()
+        {
+            (0..blocks).for_each(|index| world.decide(op, index, 0));
+            world.end_fetch(op);
+        }
+        world.finish(lease);
+        assert_eq!(
+            (world.run(Name::Dram, &prompt(1, 200)), world.run(Name::Dram, &long)),
+            (12, 20)
+        );
+    }
+}
+
 fn shares() -> Retention {
     let small = TenantRules { min_percent: 25, ..TenantRules::default() };
     let capped = TenantRules { max_percent: Some(25), ..TenantRules::default() };
