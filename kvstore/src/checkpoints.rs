@@ -5,7 +5,7 @@ use crate::messages::{Out, Prepare};
 use crate::onboard::{Shape, TAIL_TOKENS};
 use crate::retain::Wishes;
 use crate::store::{EngineState, Store};
-use protocol::block::{BlockKey, SlotRef};
+use protocol::block::{BlockKey, SlotRef, StorageNamespace};
 use protocol::checkpoint::{at_prompt_end, worth};
 use protocol::hash::{GRANULE, PrefixHash};
 use protocol::id::EngineId;
@@ -24,6 +24,24 @@ pub(crate) struct Position {
     pub(crate) tokens: u32,
     /// It takes the claims on these tokens.
     pub(crate) claimed: Range<u32>,
+}
+
+/// Whether a DRAM tier holds a checkpoint beside a block.
+fn fits(pieces: u32, dram_slots: u32) -> bool {
+    pieces < dram_slots
+}
+
+/// Why an engine gains nothing from a DRAM tier of so many slots, if that is so.
+pub fn dram_warning(engine: EngineId, storage: &StorageNamespace, slots: u32) -> Option<String> {
+    let pieces = storage.checkpoint_pieces();
+    let mib = (u64::from(pieces) * storage.block_bytes).div_ceil(1 << 20);
+    (!fits(pieces, slots)).then(|| {
+        format!(
+            "engine {} reuses nothing from DRAM, NVMe or other nodes: one checkpoint of its model takes {mib} MiB, \
+             and its DRAM tier has no room for one beside a block; raise dram.mib",
+            engine.0
+        )
+    })
 }
 
 impl EngineState {
@@ -107,7 +125,8 @@ impl Store {
     /// and where the prompt leaves an earlier one.
     pub(crate) fn marks(&self, prepare: &Prepare, shape: &Shape, wishes: &Wishes) -> Vec<u32> {
         let state = self.engines.get(&prepare.engine).filter(|state| state.pieces() > 0);
-        let Some(state) = state.filter(|state| state.pieces() < self.dram.counts().total()) else {
+        let Some(state) = state.filter(|state| fits(state.pieces(), self.dram.counts().total()))
+        else {
             return Vec::new();
         };
         let (size, tail) = (state.block_tokens(), TAIL_TOKENS.div_ceil(state.block_tokens()));

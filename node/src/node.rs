@@ -55,8 +55,8 @@ pub(crate) struct Node {
     /// The DRAM pool of each storage namespace.
     pub(crate) dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
     pub(crate) engines: Arc<Engines>,
-    /// Why engines of the configuration did not start.
-    pub(crate) absent_engines: Vec<String>,
+    /// Why engines of the configuration did not start, and what the others cannot do.
+    pub(crate) engine_warnings: Vec<String>,
     /// The models that requests are taken for.
     pub(crate) catalog: Catalog,
     /// Bounds the engine's events in the block manager's mailbox.

@@ -189,7 +189,7 @@ impl Node {
             "cluster": self.membership().cluster().to_string(),
             "self": self.id.to_string(),
             "alone": reach.alone,
-            "warnings": reach.warnings.iter().chain(&self.absent_engines).cloned().chain(failure).collect::<Value>(),
+            "warnings": reach.warnings.iter().chain(&self.engine_warnings).cloned().chain(failure).collect::<Value>(),
             "wire": { "version": VERSION, "min": VERSION_MIN, "level": level },
             "nodes": nodes,
             "engines": self.engines.all().iter().map(engine).collect::<Value>(),

@@ -77,7 +77,8 @@ impl MockSettings {
         }
         if self.block_kib == 0 || self.kv_tokens < 2 * self.block_tokens {
             return usage(
-                "engine.mock.block_kib must be at least 1, and kv_tokens hold two blocks".into(),
+                "engine.mock.block_kib must be at least 1, and kv_tokens must hold two blocks"
+                    .into(),
                 "leave a key out to use its default",
             );
         }

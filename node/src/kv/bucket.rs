@@ -12,6 +12,7 @@ use crate::fault::Fault;
 use crate::node::Node;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
+use kvstore::Search;
 use object::{HEAD_MAX, Head, Seal};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
@@ -31,8 +32,6 @@ const PROBE_WITHIN: Duration = Duration::from_secs(2);
 /// After a failure nothing is written for so long, and nothing is searched until a write succeeds.
 const REST: Duration = Duration::from_secs(5);
 const AT_ONCE: usize = 16;
-/// A checkpoint is looked for at so many of the last blocks.
-const CHECKPOINT_WITHIN: usize = 16 * AT_ONCE;
 
 #[derive(Default)]
 struct Health {
@@ -191,38 +190,19 @@ impl Bucket {
             head.as_ref().filter(|head| head.is_none()).inspect(|_| self.count("corrupt"));
             head.flatten().is_some_and(|head| self.is_current(node, &head))
         };
-        let (mut known, mut missing, began, mut first) = (0, keys.len() + 1, Instant::now(), None);
-        let (needs_checkpoint, mut checkpoint) = (keys[0].storage.has_checkpoints(), 0);
-        let search = async {
-            // Most prompts are new, which one read shows.
-            let mut counts = vec![1];
-            while !counts.is_empty() {
-                let found = join_all(counts.iter().map(|count| has(keys[count - 1]))).await;
+        let (mut search, began, mut first) = (Search::new(keys), Instant::now(), None);
+        let rounds = async {
+            while let wanted @ [_, ..] = &search.wanted()[..] {
+                search.answer(&join_all(wanted.iter().copied().map(has)).await);
                 first.get_or_insert_with(|| began.elapsed());
-                let held = found.iter().take_while(|found| **found).count();
-                known = counts[..held].last().copied().unwrap_or(known);
-                missing = counts.get(held).copied().unwrap_or(missing);
-                counts = (known + 1..missing)
-                    .rev()
-                    .step_by((missing - known).div_ceil(AT_ONCE))
-                    .collect();
-                counts.reverse();
-            }
-            let last = known.saturating_sub(CHECKPOINT_WITHIN)..known;
-            let mut ends = last.rev().step_by(AT_ONCE).filter(|_| needs_checkpoint);
-            while let (0, Some(end)) = (checkpoint, ends.next()) {
-                let after =
-                    |key: &BlockKey| has(BlockKey { prefix: key.prefix.checkpoint(), ..*key });
-                let found = join_all(keys[..=end].iter().rev().take(AT_ONCE).map(after)).await;
-                checkpoint = found.iter().position(|it| *it).map_or(0, |back| end + 1 - back);
             }
         };
-        let _ = tokio::time::timeout((compute / 2).min(PROBE_WITHIN), search).await;
+        let _ = tokio::time::timeout((compute / 2).min(PROBE_WITHIN), rounds).await;
         if first.is_none() && compute / 2 >= PROBE_WITHIN {
             self.failed(format!("no answer within {} s", PROBE_WITHIN.as_secs()));
         }
         smooth(&mut self.health().latency, first.unwrap_or(began.elapsed()).as_secs_f64());
-        if needs_checkpoint { checkpoint } else { known }
+        search.usable()
     }
 
     fn is_current(&self, node: &Node, head: &Head) -> bool {

@@ -61,7 +61,7 @@ struct Served {
     models: Vec<Own>,
     engines: Vec<(Started, Starter)>,
     /// Why the others did not start, and what these cannot do.
-    absent: Vec<String>,
+    warnings: Vec<String>,
     launchers: Vec<Arc<engine::Launcher>>,
     dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
     disks: BTreeMap<StorageId, disk::Started>,
@@ -282,7 +282,7 @@ pub(super) async fn run(
         python,
         dram: served.dram,
         engines,
-        absent_engines: served.absent,
+        engine_warnings: served.warnings,
         catalog: Catalog::new(served.models, &home.config.node.data_dir.join("cards"), others),
         engine_mail: Arc::new(Semaphore::new(actors::engine::EVENTS_MAX)),
         gossip_mail: Arc::new(Semaphore::new(GOSSIP_MAIL_MAX)),

@@ -59,15 +59,7 @@ pub(super) fn start(config: &Config, clock: Clock) -> Result<Served, Fault> {
         {
             let disk = disk::start(config, storage, &routing, dram, pools.len() as u64, clock)?;
             served.disks.extend(disk.map(|disk| (storage.id(), disk)));
-            let pieces = storage.checkpoint_pieces();
-            if pieces >= dram.slots() {
-                served.absent.push(format!(
-                    "engine {} reuses nothing from DRAM, NVMe or other nodes: one checkpoint of its model takes {} MiB, \
-                     and its DRAM tier has no room for one beside a block; raise dram.mib",
-                    id.0,
-                    (u64::from(pieces) * storage.block_bytes).div_ceil(1 << 20)
-                ));
-            }
+            served.warnings.extend(kvstore::dram_warning(id, storage, dram.slots()));
         }
         match start(dram) {
             Ok((mut models, started, starter)) => {
@@ -81,7 +73,7 @@ pub(super) fn start(config: &Config, clock: Clock) -> Result<Served, Fault> {
     }
     let room = MODELS_MAX - served.models.len();
     if adapters.len() > room {
-        served.absent.push(format!(
+        served.warnings.push(format!(
             "{} LoRA adapters are not served: a node has at most {MODELS_MAX} models",
             adapters.len() - room
         ));
@@ -89,14 +81,14 @@ pub(super) fn start(config: &Config, clock: Clock) -> Result<Served, Fault> {
     served.models.extend(adapters.into_iter().take(room));
     let first = (served.engines.is_empty() && !faults.is_empty()).then(|| faults.remove(0).1);
     for (id, fault) in faults {
-        served.absent.push(format!(
+        served.warnings.push(format!(
             "engine {} did not start: {}; {}, then restart the node",
             id.0,
             fault.message(),
             fault.help()
         ));
     }
-    served.absent.iter().for_each(|why| tracing::error!("{why}"));
+    served.warnings.iter().for_each(|why| tracing::error!("{why}"));
     first.map_or(Ok(served), Err)
 }
 
