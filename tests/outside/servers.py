@@ -35,7 +35,7 @@ def ask(port, path, body=None):
 
 @contextmanager
 def running(command, log, port, probe="/health", **options):
-    """Yields a function that waits until the process answers."""
+    """Yields a function that waits until the process answers, and has its `pid`."""
     with log.open("w") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True, **options)
 
@@ -46,6 +46,7 @@ def running(command, log, port, probe="/health", **options):
             time.sleep(0.2)
         sys.exit(log.read_text()[-3000:])
 
+    wait.pid = process.pid
     try:
         yield wait
     finally:

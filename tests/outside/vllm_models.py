@@ -3,7 +3,9 @@
 The last line is `N passed, N failed, N skipped`.
 """
 
+import os
 import random
+import signal
 import sys
 import threading
 import time
@@ -24,10 +26,12 @@ SMALL = f"{FLOAT} --num-gpu-blocks-override 12 --max-model-len 1024"
 # vllm_releases.py checks the bytes after preemptions.
 EXACT = ("qwen3", "gemma3")
 NGRAM = '--speculative-config {"method":"ngram","num_speculative_tokens":3,"prompt_lookup_min":1,"prompt_lookup_max":3}'
+DRAFT = '--speculative-config {"method":"draft_model","model":"%s","num_speculative_tokens":2}'
+MODELS = Path(CACHE) / "models"
 
 
 def nodes(name, flags, **options):
-    return vllm_pair.nodes(BINARY, VLLM, vllm_pair.model(VLLM, Path(CACHE) / "models", name), flags, **options)
+    return vllm_pair.nodes(BINARY, VLLM, vllm_pair.model(VLLM, MODELS, name), flags, **options)
 
 
 def distance(one, other):
@@ -36,9 +40,9 @@ def distance(one, other):
     return max(abs(a - b) for a, b in zip(one[1][: same + 1], other[1]))
 
 
-def is_clean(node):
+def is_clean(node, deaths=0):
     engine = node.engine()
-    assert (engine["deaths"], engine["warnings"]) == (0, []), engine
+    assert (engine["deaths"], engine["warnings"]) == (deaths, []), engine
     until("no block is held", lambda: node.metric("kv_cache_usage_perc") == 0)
     until("no lease is left", lambda: b"\ndynamo_node_leases 0" in send(node.port, "/metrics").read())
 
@@ -111,7 +115,7 @@ def scarce_memory(name, pages, events):
             else:
                 answer = node.complete(prompts[at], 72, salt)
                 if name in EXACT:
-                    assert answer[0] == right[at][0] and distance(answer, right[at]) < 1e-3, (answer, right[at])
+                    is_same(answer, right[at])
                 done = {"answers": 1, "loaded": answer[2]["dram"] + answer[2]["peer"]}
             with lock:
                 counts.update({key: counts[key] + more for key, more in done.items()})
@@ -171,6 +175,72 @@ def wrong_copy():
         assert node.complete(prompt, 12)[:2] == right[:2]
 
 
+def lent(source, target):
+    """A prompt that one node has computed and another would fetch, and the answer from the first's own cache."""
+    prompt = tokens(1025)
+    source.complete(prompt, 1)
+    until("the other node knows the prefix", lambda: target.would_fetch(prompt) >= 896)
+    return prompt, source.complete(prompt, 12)
+
+
+def is_same(one, other):
+    assert one[0] == other[0] and distance(one, other) < 1e-3, (one, other)
+
+
+def deaths():
+    with nodes("gemma3", FLOAT, config="[transfer]\nthrottle_mb_s = 1.0\n") as (first, second), ThreadPoolExecutor() as pool:
+
+        def during(copy, prompt, pid):
+            """Kills a process while the second engine makes a copy for the prompt. Its answer, if it has one."""
+            second.fault.write_text(copy)
+            answer = pool.submit(second.complete, prompt, 12)
+            until(f"a {copy} has begun", lambda: not second.fault.exists())
+            os.kill(pid, signal.SIGKILL)
+            return None if isinstance(answer.exception(), OSError) else answer.result()
+
+        for count, copy in enumerate(["load", "save"], 1):
+            prompt = lent(first, second)[0] + tokens(200)
+            right = first.complete(prompt, 12, salt="alone")
+            is_same(during(copy, prompt, second.engine()["pid"]) or right, right)
+            until("it is back", lambda count=count: (it := second.engine())["deaths"] == count and it["state"] == "up")
+            is_same(second.complete(prompt, 12), right)
+
+        # The prompt leaves the other before its checkpoint, so DRAM has blocks that are of no use.
+        prompt = prompt[:600] + tokens(100)
+        branched = second.complete(prompt, 12)
+        assert not any(branched[2].values()), branched
+        is_same(branched, first.complete(prompt, 12, salt="alone"))
+
+        # The holder dies while its blocks and checkpoint are on their way.
+        prompt, right = lent(first, second)
+        answer = pool.submit(second.complete, prompt, 12)
+        until("the first blocks have arrived", lambda: second.metric("kv_cache_usage_perc") > 0)
+        os.kill(first.pid, signal.SIGKILL)
+        assert not any(answer.result()[2].values()), answer.result()
+        is_same(answer.result(), right)
+        assert second.engine()["connector"]["lost_checkpoints"] == second.log.read_text().count("did not arrive") == 1
+        is_clean(second, deaths=2)
+
+        engine = second.engine()["pid"]
+        during("save", tokens(1025), second.pid)
+        until("the engine has ended with its node", lambda: not Path(f"/proc/{engine}/cwd").exists())
+
+
+def different_layouts(name, flags):
+    with nodes(name, FLOAT, each=["", flags]) as both:
+        prompt = tokens(1025)
+        for source, target, salt in [(*both, "one"), (*both[::-1], "other")]:
+            right = source.complete(prompt, 12, salt)
+            until("it is saved", lambda source=source: source.engine()["connector"]["copied_blocks"] > 0)
+            until("it is named", lambda target=target: "different block layouts" in target.log.read_text())
+            computed = target.complete(prompt, 12, salt)
+            assert not any(computed[2].values()), computed
+            is_same(computed, right)
+        for node in both:
+            assert node.log.read_text().count("different block layouts") == 1
+            is_clean(node)
+
+
 def no_prefix_caching():
     with nodes("qwen3", f"{FLOAT} --no-enable-prefix-caching", count=1) as [node]:
         engine = node.engine()
@@ -190,6 +260,10 @@ TESTS = {
     "scarce-state": partial(scarce_memory, "lfm2", 32, 150),
     "equal-ranks": equal_ranks,
     "wrong-copy": wrong_copy,
+    "deaths": deaths,
+    "other-groups": partial(different_layouts, "gemma3", "--disable-hybrid-kv-cache-manager"),
+    "other-block-size": partial(different_layouts, "qwen3", "--block-size 32"),
+    "other-drafts": lambda: different_layouts("qwen3", DRAFT % vllm_pair.model(VLLM, MODELS, "qwen3-one-head")),
     "no-prefix-caching": no_prefix_caching,
 }
 

@@ -7,6 +7,7 @@ import subprocess
 import tempfile
 import time
 from contextlib import ExitStack, contextmanager
+from itertools import zip_longest
 from pathlib import Path
 
 from servers import ask, free_port, running, send
@@ -74,17 +75,17 @@ class Node:
 
 
 @contextmanager
-def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512):
-    """They fetch whatever they can. `config` has further sections."""
+def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=()):
+    """They fetch whatever they can. `config` has further sections, and `each` further flags for each engine."""
     with tempfile.TemporaryDirectory() as temporary, ExitStack() as stack:
         all, first, waits = [Node(Path(temporary) / str(at)) for at in range(count)], free_port(), []
-        for node in all:
+        for node, own in zip_longest(all, each, fillvalue=""):
             node.folder.mkdir()
             variables = VARIABLES | {"PYTHONPATH": str(FIXTURES / "vllm_probe"), "PROBE_FAULT": str(node.fault)}
             variables = ", ".join(f"{name} = {json.dumps(value)}" for name, value in variables.items())
             (node.folder / "node.toml").write_text(
                 f'[engine]\nkind = "vllm"\nmodel = "{path}"\nserved_name = "m"\n'
-                f'[engine.server]\ncommand = ["{vllm}"]\nargs = {json.dumps(f"{FLAGS} {flags}".split())}\n'
+                f'[engine.server]\ncommand = ["{vllm}"]\nargs = {json.dumps(f"{FLAGS} {flags} {own}".split())}\n'
                 f"env = {{ {variables} }}\n[dram]\nmib = {dram_mib}\n[nvme]\nmib = 0\n"
                 f"[placement]\nassume_prefill_tokens_s = 50.0\nassume_bandwidth_mb_s = 1000.0\n{config}"
             )
@@ -100,7 +101,7 @@ def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512):
             if not ready:
                 waits.pop()()
         for node, wait in zip(all, waits):
-            node.id = wait()["self"]
+            node.id, node.pid = wait()["self"], wait.pid
         try:
             yield all
         except Exception:
