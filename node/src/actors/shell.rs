@@ -8,6 +8,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use std::marker::PhantomData;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::AbortHandle;
 
 /// A question on a machine's state.
 pub(crate) type Question = Box<dyn FnOnce(&dyn std::any::Any) + Send>;
@@ -55,6 +56,7 @@ pub(crate) struct Running<M: Machine, P> {
     parts: Parts<M, P>,
     outbox: Vec<M::Out>,
     wake_at: Option<Time>,
+    timer: Option<AbortHandle>,
 }
 
 impl<M, P> Running<M, P>
@@ -69,7 +71,9 @@ where
         let Some(deadline) = self.parts.machine.deadline() else { return };
         if self.wake_at.is_none_or(|at| deadline < at) {
             self.wake_at = Some(deadline);
-            me.send_after(self.parts.clock.until(deadline), || Mail::Tick);
+            let timer = me.send_after(self.parts.clock.until(deadline), || Mail::Tick);
+            // Every tick sets the next timer, so one that is left running would go on for ever.
+            self.timer.replace(timer.abort_handle()).inspect(AbortHandle::abort);
         }
     }
 }
@@ -90,7 +94,7 @@ where
         me: ActorRef<Self::Msg>,
         parts: Self::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
-        let mut running = Running { parts, outbox: Vec::new(), wake_at: None };
+        let mut running = Running { parts, outbox: Vec::new(), wake_at: None, timer: None };
         running.finish(&me);
         Ok(running)
     }

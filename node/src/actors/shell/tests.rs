@@ -124,6 +124,20 @@ async fn a_deadline_that_has_passed_fires_at_once_and_a_dropped_one_never() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn earlier_deadlines_leave_no_timers_behind() {
+    let (actor, _) = start(Clock::start()).await;
+    let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    order(&actor, Order::Wake(Time(u64::MAX)));
+    pass(Span::millis(5)).await;
+    let before = tasks();
+    for n in 1..100 {
+        order(&actor, Order::Wake(Time(n * 10_000_000)));
+        pass(Span::millis(10)).await;
+    }
+    assert_eq!(tasks(), before);
+}
+
+#[tokio::test(start_paused = true)]
 async fn permits_come_back_when_the_machine_has_handled_the_message() {
     let (actor, notes) = start(Clock::start()).await;
     let places = Arc::new(Semaphore::new(4));
