@@ -164,7 +164,7 @@ fn overview(status: &Value) -> Vec<String> {
         lines.push(row.iter().enumerate().map(pad).collect::<String>().trim_end().to_owned());
     }
     lines
-        .push("(* is this node; boot counts starts; engine, dram and nvme count KV blocks)".into());
+        .push("(* is this node; boot counts starts; engine, dram and nvme count KV blocks, a server's engine by 64 tokens)".into());
     if status["wire"].is_object() {
         let [version, min, level] =
             ["version", "min", "level"].map(|key| cell(&status["wire"][key]));
@@ -173,6 +173,7 @@ fn overview(status: &Value) -> Vec<String> {
     for engine in items(&status["engines"]).filter(|engine| !engine["last_failure"].is_null()) {
         let [name, state, deaths, why] =
             ["name", "state", "deaths", "last_failure"].map(|key| cell(&engine[key]));
+        let state = if state == "down" { "down, and being restarted".into() } else { state };
         lines.push(format!("engine {name} here: {state}; deaths: {deaths}; last failure: {why}"));
     }
     for engine in items(&status["engines"]) {

@@ -37,6 +37,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::task::AbortHandle;
 
+/// How long after its sockets a process that dies is seen to have ended.
+const EXIT_WITHIN: Duration = Duration::from_millis(200);
+
 /// What a guest is told beside its server and its model.
 #[derive(Clone, Debug)]
 pub struct GuestConfig {
@@ -194,6 +197,10 @@ impl Guest {
                     why = connector::serve(guest.connector.as_ref(), listener) => why,
                     never = events::follow_all(&guest, &events) => match never {},
                 };
+                // Its sockets close before its exit is known, which says more.
+                let exit = async { Some(process.as_ref()?.exited().await.message) };
+                let exit = tokio::time::timeout(EXIT_WITHIN, exit).await;
+                let reason = exit.ok().flatten().unwrap_or(reason);
                 // A part of the engine may have noticed its death first.
                 let cause = process.as_ref().and_then(|process| process.cause());
                 guest.die(match cause.filter(|cause| !reason.contains(cause)) {

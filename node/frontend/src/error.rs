@@ -240,6 +240,9 @@ impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
         let message = match &refusal {
             Refusal::Gone => LOST.to_owned(),
+            Refusal::NoTarget { .. } => format!(
+                "{refusal}, or not the one that nvext.target names; retry, or see `dynamo-node status`"
+            ),
             other => other.to_string(),
         };
         let (kind, retry_after) = match refusal {

@@ -81,6 +81,12 @@ fn plain(text: &str) -> String {
         return text.to_owned();
     };
     let expected = match expected {
+        "i8" | "i16" | "i32" | "i64" if found.contains("value: integer") => {
+            return format!(
+                "{found}, expected a signed integer of {} bits",
+                expected.trim_start_matches('i')
+            );
+        }
         "i8" | "i16" | "i32" | "i64" => "an integer",
         "u8" | "u16" | "u32" | "u64" | "usize" => "an integer that is not negative",
         "f32" | "f64" => "a number",

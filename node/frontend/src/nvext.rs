@@ -168,7 +168,7 @@ impl NvExt {
                     read.target = Some(NodeId::parse(&node).ok_or_else(|| {
                         ApiError::field(
                             &at,
-                            "a node id must be 64 hexadecimal digits (see `dynamo-node status`)",
+                            "a node id must be 64 hexadecimal digits (see `dynamo-node status --json`)",
                         )
                     })?);
                 }
