@@ -21,6 +21,8 @@ const ROWS_MIN: usize = 16;
 const ROWS_MIN_LONG: usize = 4;
 /// Up to so much context per row on average, attention is a small part of a step.
 const SHORT: u64 = 256;
+/// A server's tokens come in bursts, so their gaps are averaged over so long.
+const GAPS_OVER: Duration = Duration::from_millis(50);
 
 /// What one step did.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +46,8 @@ pub(crate) struct Meter {
     key_s: Option<f64>,
     /// Seconds per decode step.
     decode_s: Option<f64>,
+    /// The sum of the gaps that are no sample yet, and their tokens.
+    gaps: (Duration, u32),
 }
 
 fn smooth(value: &mut Option<f64>, sample: f64) {
@@ -72,6 +76,16 @@ impl Meter {
         } else if let Some(token_s) = self.token_s {
             let rest = (elapsed - token_s * rows as f64).max(0.0);
             smooth(&mut self.key_s, rest / step.context as f64);
+        }
+    }
+
+    /// One of so many `running` answers has waited so long for some tokens.
+    pub(crate) fn gap(&mut self, waited: Duration, tokens: u32, running: u32) {
+        let (sum, tokens) = (self.gaps.0 + waited, self.gaps.1.saturating_add(tokens));
+        self.gaps = (sum, tokens);
+        if sum >= GAPS_OVER * running && tokens > 0 {
+            self.gaps = Default::default();
+            smooth(&mut self.decode_s, sum.as_secs_f64() / f64::from(tokens));
         }
     }
 

@@ -51,6 +51,8 @@ pub(super) struct Running {
     uncached: u32,
     sent: Instant,
     first: Option<Instant>,
+    /// When its last tokens were passed on.
+    last: Option<Instant>,
     tokens: u32,
 }
 
@@ -72,6 +74,7 @@ impl Running {
             uncached,
             sent,
             first: None,
+            last: None,
             tokens: 0,
         };
         running.count(u32::saturating_add);
@@ -244,7 +247,9 @@ impl Running {
             self.send(StreamItem::Logprobs(logprobs)).await;
         }
         if length > 0 {
+            self.measure_gap(length as u32);
             self.send(StreamItem::Tokens(tokens)).await;
+            self.last = Some(Instant::now());
         }
         Ok(stop)
     }
@@ -307,8 +312,14 @@ impl Running {
         if computed >= MEASURED_TOKENS_MIN {
             meter.step(Step { prefill, decode: 0, context: 0, elapsed });
         }
-        if let Some(elapsed) = first.elapsed().checked_div(self.tokens.saturating_sub(1)) {
-            meter.step(Step { prefill: 0, decode: 1, context: 0, elapsed });
+    }
+
+    /// Routers pair the time of a step with the load in the same report, so it is measured as tokens come.
+    fn measure_gap(&self, tokens: u32) {
+        let (Some(last), state) = (self.last, &mut *lock(&self.shared.state)) else { return };
+        // They price the delay by prefills themselves.
+        if state.load.prefill_tokens == 0 {
+            state.meter.gap(last.elapsed(), tokens, state.load.running);
         }
     }
 }

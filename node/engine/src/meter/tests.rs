@@ -78,3 +78,21 @@ fn a_figure_grows_from_zero() {
     (0..60).for_each(|_| smooth(&mut value, 1e-3));
     assert!(value.is_some_and(|value| value > 0.9e-3), "{value:?}");
 }
+
+#[test]
+fn tokens_that_come_in_bursts_give_their_mean_gap_within_a_second() {
+    let mut meter = Meter::default();
+    for gap_ms in [10, 30] {
+        for _burst in 0..1000 / (5 * gap_ms) {
+            for _answer in 0..8 {
+                meter.gap(Duration::from_millis(5 * gap_ms), 1, 8);
+                (0..4).for_each(|_| meter.gap(Duration::ZERO, 1, 8));
+            }
+        }
+        assert!(
+            (f64::from(meter.decode_ms()) / gap_ms as f64 - 1.0).abs() < 0.15,
+            "{}",
+            meter.decode_ms()
+        );
+    }
+}
