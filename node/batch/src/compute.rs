@@ -27,6 +27,11 @@ pub trait Compute {
     /// Writes a piece of the checkpoint after a sequence's last whole block, if the model has these.
     fn checkpoint(&self, _state: &Self::State, _piece: u32, _bytes: &mut [u8]) {}
 
+    /// How long before it is planned a step may have begun, if it follows another at once.
+    fn catch_up(&self) -> Span {
+        Span::ZERO
+    }
+
     /// What steps cost at present.
     fn costs(&self) -> Costs;
 

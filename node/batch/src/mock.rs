@@ -76,6 +76,11 @@ impl Mock {
         }
     }
 
+    /// Changes [`Timing::decode_speedup_ratio`].
+    pub fn set_decode_speed(&mut self, ratio: f64) {
+        self.config.timing.decode_speedup_ratio = ratio;
+    }
+
     fn block(&self) -> usize {
         self.config.spec.storage.block_tokens as usize
     }
@@ -208,6 +213,10 @@ impl Compute for Mock {
 
     fn checkpoint(&self, state: &Answer, number: u32, bytes: &mut [u8]) {
         piece(state.used, number).fill(bytes);
+    }
+
+    fn catch_up(&self) -> Span {
+        Span::from_ms(self.config.timing.catch_up_ms)
     }
 
     fn wrong_blocks(&self) -> u64 {

@@ -86,6 +86,8 @@ pub struct Scheduler<C: Compute> {
     shares: Shares,
     /// When the running step ends.
     step_ends: Option<Time>,
+    /// When the last one should have ended, unless the engine has been idle since.
+    step_ended: Option<Time>,
     /// When to plan next, while no step runs.
     wake: Option<Time>,
     reporter: Reporter,
@@ -107,6 +109,7 @@ impl<C: Compute> Scheduler<C> {
             reads: BTreeMap::new(),
             shares: Shares::new(config.prefill_chunk as usize),
             step_ends: None,
+            step_ended: None,
             wake: None,
             reporter: Reporter::default(),
             stats: Stats::default(),
@@ -117,6 +120,11 @@ impl<C: Compute> Scheduler<C> {
     /// Its settings.
     pub fn config(&self) -> &Config {
         &self.config
+    }
+
+    /// What it computes with.
+    pub fn compute_mut(&mut self) -> &mut C {
+        &mut self.compute
     }
 
     /// Faults noticed so far.

@@ -51,6 +51,9 @@ pub struct Timing {
     pub decode_speedup_ratio: f64,
     /// Steps vary by up to this share, evenly and seeded; 0 to 0.9.
     pub jitter: f64,
+    /// A step that begins late, because its thread woke late, is shorter by up to so many milliseconds.
+    /// A GPU would not have waited. Dynamo's mocker has 5.
+    pub catch_up_ms: f64,
 }
 
 impl Default for Timing {
@@ -67,6 +70,7 @@ impl Default for Timing {
             speedup_ratio: 1.0,
             decode_speedup_ratio: 1.0,
             jitter: 0.0,
+            catch_up_ms: 0.0,
         }
     }
 }
@@ -120,6 +124,7 @@ impl Timing {
             ("prefill_base_ms", self.prefill_base_ms),
             ("attention_ms", self.attention_ms),
             ("decode_min_ms", self.decode_min_ms),
+            ("catch_up_ms", self.catch_up_ms),
         ];
         let finite = [
             ("decode_quadratic_ms", self.decode_quadratic_ms),

@@ -6,7 +6,7 @@ use crate::share::Prompt;
 use crate::{Choice, Compute, Out, Part, Sequence};
 use protocol::op::EngineEvent;
 use protocol::prompt::{FinishReason, Refusal, Started, StreamItem};
-use protocol::time::Time;
+use protocol::time::{Span, Time};
 
 /// What to do next.
 enum Next {
@@ -33,6 +33,7 @@ impl<C: Compute> Scheduler<C> {
                 self.changed(now);
             }
             Next::Idle => {
+                self.step_ended = None;
                 let ends = self.running.values_mut().filter_map(|entry| entry.0.pause_ends(now));
                 self.wake = ends.min().map(|time| time.max(Time(now.0 + 1)));
             }
@@ -110,12 +111,16 @@ impl<C: Compute> Scheduler<C> {
         }
         let takes = self.compute.run(&mut parts);
         self.shares.took(takes.as_ms(), &self.compute.costs());
-        self.step_ends = Some(now + takes);
+        let late = self
+            .step_ended
+            .map_or(Span::ZERO, |ended| now.since(ended))
+            .min(self.compute.catch_up());
+        self.step_ends = Some(Time((now + takes).0.saturating_sub(late.0)));
     }
 
     /// Tells the blocks and tokens that the step brought.
     pub(super) fn end_step(&mut self, now: Time, out: &mut Vec<Out>) {
-        self.step_ends = None;
+        self.step_ended = self.step_ends.take();
         self.changed(now);
         let block = self.block();
         let mut gone = Vec::new();

@@ -44,6 +44,24 @@ fn a_request_from_start_to_end() {
 }
 
 #[test]
+fn late_ticks_are_made_up_for_as_far_as_the_timing_allows() {
+    let took = |late_ms, catch_up_ms| {
+        let timing = Timing { catch_up_ms, ..Timing::default() };
+        let mut rig = Rig::new(Config { timing, ..config(64) });
+        let job = rig.job(tokens(1, 4), 11, None).unwrap();
+        let lease = rig.submit(job);
+        rig.tick(Time::ZERO);
+        while !rig.seen[&lease].done {
+            rig.tick(rig.engine.step_ends().unwrap() + Span::millis(late_ms));
+        }
+        rig.now
+    };
+    let lost =
+        [(2, 0.0), (2, 5.0), (3, 1.0)].map(|(late, most)| took(late, most).since(took(0, 0.0)));
+    assert_eq!(lost, [22, 2, 23].map(Span::millis));
+}
+
+#[test]
 fn results_appear_at_the_end_of_a_step() {
     let mut rig = Rig::new(config(64));
     let job = rig.job(tokens(1, 100), 5, None).unwrap();
