@@ -181,8 +181,8 @@ pub(crate) struct NodeArgs {
     /// Site of this node.
     #[arg(long, env = "DYNAMO_SITE", value_name = "NAME")]
     pub(crate) site: Option<String>,
-    /// Placement policy: kv, round-robin, random, power-of-two, least-loaded, session, dynamo or
-    /// python:module.Class [default: kv].
+    /// Placement policy: kv, round-robin, random, power-of-two, least-loaded, session, dynamo,
+    /// dynamo-two-tier or python:module.Class [default: kv].
     #[arg(long, env = "DYNAMO_POLICY", value_name = "NAME")]
     pub(crate) policy: Option<String>,
     /// Log format on stderr: text or json.

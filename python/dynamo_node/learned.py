@@ -1,8 +1,8 @@
 """An example: a policy that learns how each kind of agent behaves. `--policy python:dynamo_node.learned.Learned`
 
-It starts from the node's estimate and changes two things. It prices decode pressure by the answer length that it has
-seen of the agent. And it adds a price for evictions: sessions that pause for a tool will come back, so an engine whose
-pool they fill pays for every new token with a recomputed one. It knows only the requests that enter at its own node.
+It starts from the node's estimate and adds a price for evictions: sessions that pause for a tool will come back, so an
+engine whose pool they fill pays for every new token with a recomputed one. It knows only the requests that enter at its
+own node.
 """
 
 from collections import Counter, OrderedDict
@@ -23,7 +23,6 @@ GAPS = 4
 class Agent:
     """Moving means."""
 
-    output: float
     gap_s: float = 10.0
     reuse: float = 0.5
 
@@ -51,7 +50,7 @@ class Learned:
         self.requests: OrderedDict[str, Turn] = OrderedDict()
 
     def choose(self, request: Request, candidates: Sequence[Candidate]) -> Candidate:
-        agent = _remember(self.agents, request.agent, self.agents.get(request.agent) or Agent(request.osl))
+        agent = _remember(self.agents, request.agent, self.agents.get(request.agent) or Agent())
         session = f"{request.tenant} {request.session or request.id}"
         last = self.sessions.pop(session, None)
         if last and last.ended_s is not None:
@@ -62,7 +61,7 @@ class Learned:
             terms, pool = it.estimate, max(it.load.total_blocks * it.block_tokens, 1)
             full = min((expected[it.node, it.engine] + request.tokens) / pool, 1.0)
             added_ms = (request.tokens - terms.local_tokens) / max(it.load.prefill_rate, 1.0) * 1e3
-            return terms.cost_ms + terms.decode_ms * (agent.output / max(request.osl, 1) - 1) + added_ms * full**4
+            return terms.cost_ms + added_ms * full**4
 
         best = min(candidates, key=cost)
         turn = _remember(self.requests, request.id, Turn(agent, (best.node, best.engine), request.tokens))
@@ -81,5 +80,4 @@ class Learned:
     def observe(self, outcome: Outcome) -> None:
         if turn := self.requests.pop(outcome.id, None):
             turn.ended_s = outcome.time_s
-            turn.agent.output += RATE * (outcome.output_tokens - turn.agent.output)
             turn.agent.reuse += RATE * (outcome.cached_tokens / turn.tokens - turn.agent.reuse)

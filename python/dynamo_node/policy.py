@@ -25,7 +25,7 @@ class Request:
     session: str | None
     agent: str  # equal for prompts of one tenant that begin with the same 64 tokens
     tokens: int
-    osl: int  # the hint, or the answer length that the node assumes without one
+    osl: int  # the hint, or the answer length that the node expects without one
     priority: int
 
 
@@ -45,6 +45,11 @@ class Estimate:
     local_tokens: int
     peer_tokens: int
     computed_tokens: int
+    batch_ms: float = 0.0
+    later_ms: float = 0.0
+    first_token_ms: float = 0.0
+    itl_ms: float = 0.0
+    output_tokens: int = 0
 
 
 @dataclass(frozen=True)
@@ -93,7 +98,7 @@ class Policy(Protocol):
 
 def _read(kind: type[T], value: dict[str, Any], **parts: Any) -> T:
     known: Any = kind
-    return kind(**{field.name: value[field.name] for field in fields(known)} | parts)
+    return kind(**{field.name: value[field.name] for field in fields(known) if field.name in value} | parts)
 
 
 def read_candidate(value: dict[str, Any]) -> Candidate:

@@ -87,6 +87,7 @@ impl Router {
             prefix: &prefix,
             tokens: length,
             osl,
+            max_tokens: u32::MAX,
             session: None,
             needs: &needs,
             me: ME,

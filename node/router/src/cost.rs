@@ -2,15 +2,19 @@
 //! prompt into cached and computed tokens that makes it least.
 
 mod backlog;
+mod decode;
 mod fetch;
 mod speed;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use backlog::Backlog;
+pub(crate) use decode::Decode;
 pub(crate) use speed::Speed;
 
 use crate::Params;
+use crate::conversations::Turn;
+use crate::curve::Batch;
 use crate::loads::Node;
 use crate::runs::{Board, Holding, Underway};
 use protocol::checkpoint::at_prompt_end;
@@ -30,7 +34,8 @@ const ANNOUNCED_MS_MAX: f64 = 2_000.0;
 const TOKEN_BYTES: f64 = 4.0;
 
 /// The parts of a cost, in milliseconds. The first token is expected after
-/// `hop + late + max(queue, onboard) + prefill`; the other parts are prices.
+/// `hop + late + max(queue, onboard) + prefill`, and the last one `decode` later. The other parts are
+/// prices.
 #[derive(Clone, Copy, PartialEq, Serialize, Debug, Default)]
 pub struct Terms {
     /// The sum that is compared, after preferred labels.
@@ -45,12 +50,22 @@ pub struct Terms {
     pub onboard_ms: f64,
     /// Computing the rest of the prompt.
     pub prefill_ms: f64,
-    /// Decode pressure.
+    /// From the first token to the last.
     pub decode_ms: f64,
+    /// The extra weight of the time to the first token.
+    pub first_token_ms: f64,
     /// Engine time used.
     pub gpu_ms: f64,
     /// Running answers that the prefill delays.
     pub delay_ms: f64,
+    /// Running answers whose steps it makes longer.
+    pub batch_ms: f64,
+    /// By how much a new conversation's later turns cost more here than on the best engine.
+    pub later_ms: f64,
+    /// Expected time between two tokens.
+    pub itl_ms: f64,
+    /// Expected length of the answer.
+    pub output_tokens: u32,
     /// Prompt tokens found at the target.
     pub local_tokens: u32,
     /// Prompt tokens to fetch.
@@ -63,6 +78,16 @@ impl Terms {
     /// The expected time to the first token.
     pub fn ttft_ms(&self) -> f64 {
         self.hop_ms + self.late_ms + self.queue_ms.max(self.onboard_ms) + self.prefill_ms
+    }
+
+    fn summed(self, params: &Params) -> Self {
+        let first_token_ms = params.ttft_weight * self.ttft_ms();
+        let others_ms = self.gpu_ms + self.delay_ms + self.batch_ms;
+        Self {
+            cost_ms: self.ttft_ms() + self.decode_ms + first_token_ms + others_ms,
+            first_token_ms,
+            ..self
+        }
     }
 
     /// What the serving node is told of them.
@@ -84,6 +109,7 @@ impl Terms {
 /// The prompt and the cluster, as the cost sees them.
 pub(crate) struct Ask<'a> {
     pub(crate) tokens: u32,
+    pub(crate) turn: Turn,
     pub(crate) me: NodeId,
     pub(crate) site: &'a str,
     pub(crate) now: Time,
@@ -123,6 +149,7 @@ pub(crate) struct Pricing<'a> {
     pub(crate) report: &'a EngineReport,
     pub(crate) holding: &'a Holding,
     pub(crate) speed: Speed,
+    pub(crate) decode: Decode,
     pub(crate) backlog: Backlog,
     /// The same without what other nodes have announced.
     pub(crate) certain: Backlog,
@@ -197,44 +224,65 @@ impl Pricing<'_> {
         far.flatten().map_or(0.0, |way| way.ms(bytes))
     }
 
-    /// Milliseconds of waiting behind earlier work, and the share of the pool in use with this request
-    /// in it. Where the pool or all batch slots are taken, it also waits until answers end.
-    fn queue(&self, backlog: Backlog, in_engine: u32) -> (f64, f64) {
-        let (load, osl) = (self.report.load, f64::from(self.osl));
-        let mine = f64::from(self.ask.tokens.saturating_sub(in_engine)) + osl;
-        let theirs = backlog.unreported_tokens + backlog.unreported * osl;
+    /// Milliseconds of waiting behind earlier work. Where the pool or all batch slots are taken, it also
+    /// waits until answers end.
+    fn queue_ms(&self, backlog: Backlog, in_engine: u32) -> f64 {
+        let (load, usual) = (self.report.load, self.ask.turn.usual_output);
+        let mine = f64::from(self.ask.tokens.saturating_sub(in_engine)) + f64::from(self.osl);
+        let theirs = backlog.unreported_tokens + backlog.unreported * usual;
         let blocks = f64::from(load.active_blocks) + (mine + theirs) / f64::from(self.block());
         let share = |part: f64, of: u32| if of > 0 { part / f64::from(of) } else { 0.0 };
         let (fill, taken) =
             (share(blocks, load.total_blocks), share(backlog.requests + 1.0, load.seats));
-        let full = (fill.max(taken) - 1.0).max(0.0) * osl * self.speed.decode_ms;
-        (backlog.prefill_ms + full, fill)
+        backlog.prefill_ms + (fill.max(taken) - 1.0).max(0.0) * usual * self.speed.decode_ms
     }
 
     fn price(&self, local: Local, split: u32, peers_ms: f64) -> Choice {
         let (params, computed_tokens) = (self.ask.params, self.ask.tokens - split);
-        let [all, certain] = [self.backlog, self.certain].map(|it| self.queue(it, local.in_engine));
-        let (queue_ms, fill) =
-            (all.0.min(certain.0 + ANNOUNCED_MS_MAX), all.1.min(certain.1 + 1.0));
+        let [all, certain] =
+            [self.backlog, self.certain].map(|it| self.queue_ms(it, local.in_engine));
         let prefill_ms = self.speed.prefill_ms(computed_tokens, split);
-        let running = self.backlog.requests - f64::from(self.report.load.waiting);
-        let mut terms = Terms {
-            cost_ms: 0.0,
+        let (Decode { curve, now, beside, .. }, steps) = (self.decode, f64::from(self.osl - 1));
+        let mine = Batch::one(self.ask.tokens.saturating_add(self.osl / 2));
+        let itl_ms = curve.itl_ms(beside + mine);
+        let terms = Terms {
             hop_ms: self.hop_ms(local),
             late_ms: self.late_ms,
-            queue_ms,
+            queue_ms: all.min(certain + ANNOUNCED_MS_MAX),
             onboard_ms: local.wait_ms.max(peers_ms)
                 + self.import_ms(split.saturating_sub(local.in_engine)),
             prefill_ms,
-            decode_ms: params.decode_weight * f64::from(self.osl) * self.speed.decode_ms * fill,
+            decode_ms: steps * itl_ms,
             gpu_ms: params.gpu_weight * prefill_ms,
-            delay_ms: params.delay_weight * running * prefill_ms,
+            delay_ms: now.answers * prefill_ms,
+            batch_ms: steps * beside.answers * curve.added_ms(mine),
+            itl_ms,
+            output_tokens: self.osl,
             local_tokens: local.tokens,
             peer_tokens: split - local.tokens,
             computed_tokens,
+            ..Terms::default()
         };
-        terms.cost_ms = terms.ttft_ms() + terms.decode_ms + terms.gpu_ms + terms.delay_ms;
-        Choice { terms, ..Choice::default() }
+        Choice { terms: terms.summed(params), ..Choice::default() }
+    }
+
+    /// What a later turn with so many new tokens would cost here.
+    pub(crate) fn later_turn_ms(&self, new_tokens: u32) -> f64 {
+        let (Decode { curve, mean, .. }, mine) = (self.decode, Batch::one(self.ask.tokens));
+        let step_ms = curve.itl_ms(mean + mine) + mean.answers * curve.added_ms(mine);
+        let prefill_ms = self.speed.prefill_ms(new_tokens, self.ask.tokens - new_tokens);
+        self.ask.turn.later_output * step_ms + prefill_ms * (1.0 + mean.answers)
+    }
+
+    /// What it would cost to move the conversation from here to another engine after this turn.
+    pub(crate) fn move_ms(&self, to: &Self) -> f64 {
+        let (tokens, params) = (self.ask.tokens, self.ask.params);
+        let own = 1.0 + params.ttft_weight;
+        let computed_ms =
+            to.speed.prefill_ms(tokens, 0) * (own + params.gpu_weight + to.decode.mean.answers);
+        let fetched_ms =
+            to.fetch_ms(self, tokens, tokens).map(|ms| (ms + to.import_ms(tokens)) * own);
+        computed_ms.min(fetched_ms.unwrap_or(f64::INFINITY))
     }
 
     /// What the target has, what it is about to have, and what it could read from its NVMe.

@@ -142,14 +142,16 @@ impl Prices<'_> {
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { policy, model, tokens, granules, .. } = self;
-        writeln!(
+        write!(
             f,
             "policy {policy}, model {model}, {tokens} prompt tokens, {granules} index granules"
         )?;
+        match self.candidates.first().map(|it| it.estimate.output_tokens) {
+            Some(tokens @ 1..) => writeln!(f, ", {tokens} answer tokens expected")?,
+            _ => writeln!(f)?,
+        }
         write!(f, "  {:<12}", "node/engine")?;
-        for head in
-            ["cost ms", "hop", "late", "queue", "onboard", "prefill", "decode", "gpu", "delay"]
-        {
+        for (head, _) in columns(&Terms::default()) {
             write!(f, " {head:>8}")?;
         }
         writeln!(f, "  local/peer/computed")?;
@@ -161,12 +163,29 @@ impl fmt::Display for Explanation {
     }
 }
 
+fn columns(terms: &Terms) -> [(&'static str, f64); 13] {
+    [
+        ("cost ms", terms.cost_ms),
+        ("hop", terms.hop_ms),
+        ("late", terms.late_ms),
+        ("queue", terms.queue_ms),
+        ("onboard", terms.onboard_ms),
+        ("prefill", terms.prefill_ms),
+        ("decode", terms.decode_ms),
+        ("gpu", terms.gpu_ms),
+        ("delay", terms.delay_ms),
+        ("batch", terms.batch_ms),
+        ("later", terms.later_ms),
+        ("first", terms.first_token_ms),
+        ("itl", terms.itl_ms),
+    ]
+}
+
 fn row(f: &mut fmt::Formatter<'_>, candidate: &Candidate) -> fmt::Result {
     let (t, name) = (&candidate.estimate, format!("{:.8}/{}", candidate.node, candidate.engine));
     write!(f, "{name:<12}")?;
     if t.computed_tokens > 0 {
-        let waits = [t.cost_ms, t.hop_ms, t.late_ms, t.queue_ms, t.onboard_ms, t.prefill_ms];
-        for ms in waits.into_iter().chain([t.decode_ms, t.gpu_ms, t.delay_ms]) {
+        for (_, ms) in columns(t) {
             write!(f, " {ms:>8.1}")?;
         }
         write!(f, "  {}/{}/{}", t.local_tokens, t.peer_tokens, t.computed_tokens)?;

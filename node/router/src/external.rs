@@ -24,7 +24,7 @@ struct Request {
     /// Equal for prompts of one tenant that begin with the same 64 tokens.
     agent: String,
     tokens: u32,
-    /// The hint, or what is assumed without one.
+    /// The hint, or what is expected without one.
     osl: u32,
     priority: i32,
 }
@@ -72,7 +72,7 @@ impl Prices<'_> {
                 .first()
                 .map_or_else(String::new, |name| format!("{:016x}", name.0 as u64)),
             tokens: self.query.tokens,
-            osl: self.query.osl.unwrap_or(self.loads.params().osl),
+            osl: self.query.osl.unwrap_or(self.turn.output),
             priority: prompt.hints.priority,
         };
         let candidates = self.priced.iter().map(|one| self.candidate(one.target, None, Some(one)));

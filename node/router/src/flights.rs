@@ -1,6 +1,7 @@
 //! Prefills that are on their way or under way: those placed here, and those that others announced.
 
 use crate::Placement;
+use crate::answers::Answering;
 use crate::index::granules;
 use crate::loads::Loads;
 use protocol::event::INDEX_GRANULE;
@@ -28,13 +29,15 @@ pub(crate) struct Flight {
     pub(crate) done: Time,
     /// It is known to have begun.
     pub(crate) started: bool,
+    /// It is counted among this node's [answers](crate::answers) too.
+    pub(crate) answers: bool,
     expires: Time,
 }
 
 impl Flight {
     fn new(what: Announcement, now: Time, kept: Span) -> Self {
         let done = now + what.eta;
-        Self { what, placed: now, done, started: false, expires: done + kept }
+        Self { what, placed: now, done, started: false, answers: false, expires: done + kept }
     }
 
     /// How many leading granules of `prompt` it covers. Names are chained, so equality at a place
@@ -103,6 +106,9 @@ impl Flights {
 impl Loads {
     /// Router machine only: another node has placed prompts.
     pub(crate) fn announced(&self, now: Time, by: NodeId, placed: Vec<Announcement>) {
+        for (last, what) in placed.iter().filter_map(|it| Some((*it.hashes.last()?, it))) {
+            self.conversations_mut().placed(last, what.target);
+        }
         let (params, mut flights) = (self.params(), self.flights_mut());
         let known = flights.announced.entry(by).or_default();
         known.retain(|flight| flight.expires > now);
@@ -148,6 +154,17 @@ pub struct InFlight {
 }
 
 impl InFlight {
+    /// Also counts the answer that follows this prefill, and notes where its conversation is now.
+    pub fn answer(&self, placement: &Placement) -> Answering {
+        let (id, Placement { placed, turn, .. }) = (self.id.unwrap_or_default(), placement);
+        let target = placed.plan.decode;
+        self.loads.flights_mut().own.entry(id).and_modify(|flight| flight.answers = true);
+        if let Some(last) = turn.last() {
+            self.loads.conversations_mut().placed(last, target);
+        }
+        Answering::new(&self.loads, target, id, *turn)
+    }
+
     /// The prefill is done: the target's queue is free of it, and its prefix counts as cached there
     /// for a moment ([`crate::Params::linger`]), until the target's events have arrived. Returns the
     /// target if it has now begun to be [late](Loads::late_ms).

@@ -13,10 +13,13 @@
 //! time, never a wrong token.
 
 pub mod admission;
+mod answers;
 mod bounce;
 mod buckets;
 mod buggify;
+mod conversations;
 mod cost;
+mod curve;
 mod explain;
 pub mod external;
 mod fallbacks;
@@ -37,6 +40,7 @@ mod snapshot;
 #[cfg(test)]
 mod testing;
 
+pub use answers::Answering;
 pub use bounce::should_bounce;
 pub use cost::Terms;
 pub use explain::{Candidate, Explanation};

@@ -1,10 +1,12 @@
 //! Members, engines, paths and the placements in flight, as request tasks read them.
 
 use crate::Params;
+use crate::answers::{Answers, Observed};
+use crate::conversations::Conversations;
 use crate::flights::Flights;
 use arc_swap::ArcSwap;
-use protocol::event::MemberView;
-use protocol::id::{Incarnation, NodeId, Target};
+use protocol::event::{EngineReport, MemberView};
+use protocol::id::{EngineId, Incarnation, NodeId, Target};
 use protocol::time::{Span, Time};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,9 +41,14 @@ pub struct Node {
     pub heard: Time,
     /// `None` before the first measurement: then the defaults hold.
     pub path: Option<Path>,
+    observed: BTreeMap<EngineId, Observed>,
 }
 
 impl Node {
+    pub(crate) fn observed(&self, engine: EngineId) -> Observed {
+        self.observed.get(&engine).copied().unwrap_or_default()
+    }
+
     /// The name of its site.
     pub fn site(&self) -> &str {
         &self.view.contact.site
@@ -66,6 +73,8 @@ struct Shared {
     params: Params,
     nodes: ArcSwap<BTreeMap<NodeId, Arc<Node>>>,
     flights: RwLock<Flights>,
+    answers: RwLock<Answers>,
+    conversations: RwLock<Conversations>,
     late: RwLock<BTreeMap<NodeId, Late>>,
     /// Nodes to which a connection broke: in which incarnation, and until when that counts.
     doubts: RwLock<BTreeMap<NodeId, (Incarnation, Time)>>,
@@ -92,6 +101,8 @@ impl Loads {
                 params,
                 nodes: ArcSwap::default(),
                 flights: RwLock::default(),
+                answers: RwLock::default(),
+                conversations: RwLock::default(),
                 doubts: RwLock::default(),
                 late: RwLock::default(),
                 turns: AtomicU64::new(0),
@@ -162,8 +173,18 @@ impl Loads {
 
     /// Router machine only: a member's latest view, with what was measured of the way to it.
     pub(crate) fn member(&self, now: Time, view: MemberView, path: Option<Path>) {
+        let known =
+            self.node(&view.node).filter(|known| known.view.incarnation == view.incarnation);
+        self.answers_mut().expire(&view.node, now);
+        let observe = |report: &EngineReport| {
+            let mut engine =
+                known.as_ref().map(|it| it.observed(report.engine)).unwrap_or_default();
+            engine.hear(view.target(report.engine), report, &self.answers(), now);
+            (report.engine, engine)
+        };
+        let observed = view.engines.iter().map(observe).collect();
         self.change(|nodes| {
-            nodes.insert(view.node, Arc::new(Node { view, heard: now, path }));
+            nodes.insert(view.node, Arc::new(Node { view, heard: now, path, observed }));
         });
     }
 
@@ -179,6 +200,7 @@ impl Loads {
     /// Router machine only: a member is forgotten.
     pub(crate) fn forget(&self, node: &NodeId) {
         self.shared.late.write().unwrap_or_else(PoisonError::into_inner).remove(node);
+        self.answers_mut().forget(node);
         self.change(|nodes| {
             nodes.remove(node);
         });
@@ -194,6 +216,22 @@ impl Loads {
 
     pub(crate) fn flights_mut(&self) -> RwLockWriteGuard<'_, Flights> {
         self.shared.flights.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn answers(&self) -> RwLockReadGuard<'_, Answers> {
+        self.shared.answers.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn answers_mut(&self) -> RwLockWriteGuard<'_, Answers> {
+        self.shared.answers.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn conversations(&self) -> RwLockReadGuard<'_, Conversations> {
+        self.shared.conversations.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn conversations_mut(&self) -> RwLockWriteGuard<'_, Conversations> {
+        self.shared.conversations.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Compares a first token's time with its estimate; true if the node has begun to be late.

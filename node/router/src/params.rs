@@ -8,13 +8,13 @@ use protocol::time::Span;
 /// (so that a newcomer is tried and thereby measured), else as the default here.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Params {
-    /// λ: weight of decode pressure (milliseconds of decoding on a full pool count this much).
-    pub decode_weight: f64,
-    /// μ: price of a millisecond of engine time. At 0.5 a prompt waits for a busy holder up to
-    /// half as long again as computing the prefix elsewhere would take.
+    /// Extra price of a millisecond before the first token. Without it conversations move for gains that
+    /// are mostly noise, which costs TTFT and finishes no more turns.
+    pub ttft_weight: f64,
+    /// A new conversation is priced for so many later turns.
+    pub later_turns: f64,
+    /// Price of a millisecond of engine time.
     pub gpu_weight: f64,
-    /// ν: price of a millisecond of prefill for each running answer that it delays.
-    pub delay_weight: f64,
     /// Prefill rate in tokens per second where nobody has measured one.
     pub prefill_tokens_s: f64,
     /// Milliseconds per decode step where nobody has measured one.
@@ -28,7 +28,7 @@ pub struct Params {
     /// Read rate of a node's NVMe, bytes per second (1 GB/s): dearer than DRAM, and for a peer's
     /// blocks added to the way over the network.
     pub nvme_bytes_s: f64,
-    /// Expected answer length in tokens when the caller gives none.
+    /// Expected answer length in tokens until an answer has ended, if the caller gives none.
     pub osl: u32,
     /// Candidates whose costs differ by less than this many milliseconds count as equal.
     pub tie_ms: f64,
@@ -53,9 +53,9 @@ pub struct Params {
 impl Default for Params {
     fn default() -> Self {
         Self {
-            decode_weight: 0.05,
-            gpu_weight: 0.5,
-            delay_weight: 0.05,
+            ttft_weight: 1.0,
+            later_turns: 5.0,
+            gpu_weight: 1.0,
             prefill_tokens_s: 1_000.0,
             decode_ms: 20.0,
             bandwidth_bytes_s: 100e6,

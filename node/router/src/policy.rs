@@ -7,6 +7,7 @@ mod power_of_two;
 mod random;
 mod round_robin;
 mod session;
+mod two_tier;
 
 use crate::mix::fold;
 use crate::price::{Priced, Prices};
@@ -28,7 +29,7 @@ impl Policy {
     pub const KV: Self = kv::POLICY;
 
     /// All policies, in the order of the documentation.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::KV,
         session::POLICY,
         round_robin::POLICY,
@@ -36,6 +37,7 @@ impl Policy {
         power_of_two::POLICY,
         least_loaded::POLICY,
         dynamo::POLICY,
+        two_tier::POLICY,
     ];
 
     /// The name, as configuration and command line spell it.
@@ -64,7 +66,9 @@ impl Prices<'_> {
     fn least(&self, key: u64, value: impl Fn(&Priced) -> f64) -> Option<usize> {
         let params = self.loads.params();
         let best = self.priced.iter().map(&value).min_by(f64::total_cmp)?;
-        let limit = best + params.tie_ms.max(best * params.tie_share);
+        // A long answer's decode time would hide all differences before its first token.
+        let ttft = self.priced.iter().map(|one| one.choice.terms.ttft_ms()).fold(best, f64::min);
+        let limit = best + params.tie_ms.max(ttft * params.tie_share);
         self.rendezvous(key, |one| value(one) <= limit)
     }
 }

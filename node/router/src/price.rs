@@ -6,7 +6,8 @@ mod tests;
 
 pub(crate) use needs::Why;
 
-use crate::cost::{Ask, Backlog, Choice, Pricing, Speed};
+use crate::conversations::Turn;
+use crate::cost::{Ask, Backlog, Choice, Decode, Pricing, Speed};
 use crate::index::{IndexReader, granules};
 use crate::loads::{Loads, Node};
 use crate::policy::Policy;
@@ -34,8 +35,10 @@ pub struct Query<'a> {
     pub prefix: &'a [PrefixHash],
     /// Length of the prompt; at least 1.
     pub tokens: u32,
-    /// Expected answer length, tokens.
+    /// The client's hint of the answer's length in tokens.
     pub osl: Option<u32>,
+    /// The longest answer that it allows.
+    pub max_tokens: u32,
     /// The session, when named.
     pub session: Option<&'a SessionId>,
     /// Labels and time targets.
@@ -57,6 +60,7 @@ pub struct Placement {
     pub wait: Span,
     /// The attempt that computes the prompt for it, on another node.
     pub prefill: Option<Placed>,
+    pub(crate) turn: Turn,
 }
 
 impl Placement {
@@ -68,7 +72,7 @@ impl Placement {
 
 impl From<Placed> for Placement {
     fn from(placed: Placed) -> Self {
-        Self { placed, wait: Span::ZERO, prefill: None }
+        Self { placed, wait: Span::ZERO, prefill: None, turn: Turn::default() }
     }
 }
 
@@ -97,6 +101,7 @@ pub struct Prices<'a> {
     pub(crate) loads: &'a Loads,
     /// The prompt's index granules.
     pub(crate) granules: Vec<PrefixHash>,
+    pub(crate) turn: Turn,
     /// What a policy chooses from.
     pub(crate) priced: Vec<Priced>,
     /// Those that cannot be chosen; with a plan if they were priced.
@@ -128,7 +133,9 @@ pub fn price<'a>(
     holders.sort_by_key(|(tokens, node)| {
         (Reverse(*tokens), node.site() != site, node.view.owed_bytes)
     });
-    let ask = Ask { tokens: query.tokens, me: query.me, site, now, params, board: &board, holders };
+    let turn = loads.conversations().turn(query, &granules, params.osl);
+    let ask =
+        Ask { tokens: query.tokens, turn, me: query.me, site, now, params, board: &board, holders };
 
     let (mut open, mut excluded) = (Vec::new(), Vec::new());
     for (node, report) in nodes.values().flat_map(|n| n.view.engines.iter().map(move |e| (n, e))) {
@@ -141,25 +148,64 @@ pub fn price<'a>(
     let lenders = ask.holders.iter().flat_map(|(_, node)| &node.view.engines);
     let reports = open.iter().map(|(_, report)| *report).chain(lenders);
     let unmeasured = Speed::best(reports.filter(|report| report.routing == query.routing), params);
-    let osl = query.osl.unwrap_or(params.osl);
+    let (osl, answers) = (turn.output, loads.answers());
     let engines: Vec<Pricing<'_>> = open
         .into_iter()
         .map(|(node, report)| {
             let (speed, holding) =
                 (Speed::of(report, unmeasured, params), board.of(&node.view.node));
-            let flights = || holding.flights(node.view.target(report.engine));
+            let (target, observed) =
+                (node.view.target(report.engine), node.observed(report.engine));
+            let flights = || holding.flights(target);
+            let curve = observed.fit.curve(report, speed.decode_ms, unmeasured.decode_ms, now);
+            let decode = Decode::new(
+                (target, curve, &observed),
+                &turn,
+                answers.running(target),
+                flights(),
+                now,
+            );
             let backlog = Backlog::new((node, report), &speed, flights(), now);
             let certain = Backlog::new((node, report), &speed, flights().filter(|it| it.own), now);
             let late_ms = loads.late_ms(&node.view.node, now);
-            Pricing { ask: &ask, osl, node, report, holding, speed, backlog, certain, late_ms }
+            Pricing {
+                ask: &ask,
+                osl,
+                node,
+                report,
+                holding,
+                speed,
+                decode,
+                backlog,
+                certain,
+                late_ms,
+            }
         })
         .collect();
+    drop(answers);
     let others = Others::new(&engines, query, lends);
     let mut priced: Vec<Priced> = engines.iter().map(|engine| others.best_plan(engine)).collect();
+    if turn.home.is_none() {
+        price_later_turns(&engines, &mut priced);
+    }
     needs::apply(query.needs, &engines, &mut priced);
     let out = priced.extract_if(.., |one| one.excluded.is_some());
     excluded.extend(out.filter_map(|one| Some((one.target, one.excluded?, Some(one)))));
-    Prices { query: *query, policy, loads, granules, priced, excluded }
+    Prices { query: *query, policy, loads, granules, turn, priced, excluded }
+}
+
+/// A new conversation tends to stay where it begins. But it can move later, so that bounds the price.
+/// Applied to running conversations too, this moved them for differences that were soon gone.
+fn price_later_turns(engines: &[Pricing<'_>], priced: &mut [Priced]) {
+    let new_tokens = priced.iter().map(|one| one.choice.terms.computed_tokens).min().unwrap_or(0);
+    let turn_ms = |engine: &Pricing<'_>| engine.later_turn_ms(new_tokens);
+    let decoding = engines.iter().filter(|it| it.profile().role != Role::Prefill);
+    let Some(best) = decoding.min_by(|a, b| turn_ms(a).total_cmp(&turn_ms(b))) else { return };
+    for (engine, one) in engines.iter().zip(priced) {
+        let (terms, more_ms) = (&mut one.choice.terms, (turn_ms(engine) - turn_ms(best)).max(0.0));
+        terms.later_ms = (more_ms * engine.ask.params.later_turns).min(engine.move_ms(best));
+        terms.cost_ms += terms.later_ms;
+    }
 }
 
 /// Engines that could compute the prompt for others, or do so already.
@@ -211,10 +257,11 @@ impl<'a> Others<'a> {
             }
             _ => (choice, None),
         };
-        let (backlog, reported) = (engine.backlog, engine.report.load);
+        let (backlog, reported, batch) = (engine.backlog, engine.report.load, engine.decode.now);
         let load = EngineLoad {
             prefill_tokens: (backlog.prefill_ms * engine.speed.prefill / 1e3) as u32,
-            running: reported.running.saturating_add(backlog.unreported as u32),
+            running: (batch.answers.round() as u32).saturating_sub(reported.waiting),
+            active_blocks: (batch.tokens / f64::from(engine.report.block_tokens.max(1))) as u32,
             ..reported
         };
         let (target, cached, block_tokens) =
@@ -240,6 +287,7 @@ impl Prices<'_> {
             placed: placed(one.target, &one.choice, outcome),
             wait: one.choice.wait,
             prefill,
+            turn: self.turn,
         })
     }
 

@@ -31,6 +31,8 @@ pub(crate) struct Underway {
     pub(crate) placed: Time,
     pub(crate) done: Time,
     pub(crate) started: bool,
+    /// It is counted among this node's answers too.
+    pub(crate) answers: bool,
     /// It was placed from here.
     pub(crate) own: bool,
     /// No heartbeat of its target contains it yet.
@@ -100,6 +102,7 @@ impl Board {
                     placed: flight.placed,
                     done: flight.done,
                     started: flight.started,
+                    answers: flight.answers,
                     own,
                     unreported,
                 });

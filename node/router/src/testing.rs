@@ -211,6 +211,7 @@ pub(crate) fn query(prompt: &[PrefixHash], tokens: u32) -> Query<'_> {
         prefix: prompt,
         tokens,
         osl: None,
+        max_tokens: u32::MAX,
         session: None,
         me: node(0),
         avoid: &[],

@@ -53,6 +53,9 @@ pub(crate) struct Clients {
     pub(crate) trace: Option<Player>,
     pub(crate) samples: Option<Samples>,
     dice: Dice,
+    seed: u64,
+    /// For the lengths and pauses of each session and its successors.
+    session_dice: BTreeMap<u32, Dice>,
     last: u64,
 }
 
@@ -87,8 +90,19 @@ impl Clients {
             trace: None,
             samples: None,
             dice: Dice::new(seed, "clients"),
+            seed,
+            session_dice: BTreeMap::new(),
             last: 0,
         }
+    }
+
+    /// A benchmark gives each session a stream of its own, so that all policies meet the same turns.
+    fn dice_of(&mut self, session: u32) -> &mut Dice {
+        if self.samples.is_none() {
+            return &mut self.dice;
+        }
+        let new = || Dice::new(self.seed, &format!("session {session}"));
+        self.session_dice.entry(session).or_insert_with(new)
     }
 
     /// Fresh tokens.
@@ -127,6 +141,7 @@ impl World {
         let w = &self.clients.workload;
         let (priorities, slow, vanishing) = (w.priorities, w.slow_readers, w.vanishing);
         let (hidden, pin_turns, hinted) = (w.priorities_hidden, w.pin_turns, w.tool_hints);
+        let osl_scale = w.osl_scale;
         let dice = &mut self.clients.dice;
         let priority = match dice.share(priorities) {
             true => i32::try_from(dice.between(0, 10)).unwrap_or(5) - 5,
@@ -171,7 +186,8 @@ impl World {
             constraint: None,
             hints: Hints {
                 priority: if hidden { 0 } else { priority },
-                osl: Some(question.max_tokens),
+                osl: (osl_scale > 0.0)
+                    .then(|| (f64::from(question.max_tokens) * osl_scale).ceil() as u32),
                 claims: claims.into_iter().chain(turn).collect(),
                 tool_latency: question.tools.latency.filter(|_| hinted),
                 ..Hints::default()

@@ -208,10 +208,11 @@ pub(crate) fn spec(scenario: &Scenario, engine: EngineId) -> EngineSpec {
 }
 
 /// Settings of an engine.
-pub(crate) fn engine_config(scenario: &Scenario, engine: EngineId) -> mock::Config {
+pub(crate) fn engine_config(scenario: &Scenario, host: usize, engine: EngineId) -> mock::Config {
     let c = &scenario.cluster;
+    let speed = c.speeds.iter().cycle().nth(host).unwrap_or(&1.0);
     mock::Config {
-        timing: mock::Timing { speedup_ratio: c.speedup, ..mock::Timing::default() },
+        timing: mock::Timing { speedup_ratio: c.speedup * speed, ..mock::Timing::default() },
         max_batch: c.max_batch,
         max_batched_tokens: c.max_batched_tokens,
         ..mock::Config::new(spec(scenario, engine), VOCABULARY, STOP)
@@ -257,7 +258,7 @@ pub(crate) fn boot(
     let ids: Vec<EngineId> = (0..c.engines).map(EngineId).collect();
     let mut engines = BTreeMap::new();
     for engine in &ids {
-        let config = mock::Config { seed, ..engine_config(scenario, *engine) };
+        let config = mock::Config { seed, ..engine_config(scenario, host, *engine) };
         let machine = config.engine().map_err(|error| wrong(&error))?;
         let load = machine.load();
         let (up_since, backoff) = (now, Backoff::default());

@@ -1,7 +1,7 @@
 //! What each client saw, for benchmarks.
 
 use protocol::hash::{GRANULE, PrefixHash};
-use protocol::id::RequestId;
+use protocol::id::{NodeId, RequestId};
 use protocol::prompt::{Prompt, PromptSources, StreamItem};
 use protocol::time::{Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +17,8 @@ pub struct Sample {
     pub after_tools: bool,
     /// It was answered in full.
     pub served: bool,
+    /// The node that began its answer, where that is known.
+    pub node: Option<NodeId>,
     /// Time to the first token.
     pub ttft: Span,
     /// Gaps between its tokens.
@@ -27,6 +29,13 @@ pub struct Sample {
     pub ceiling: u32,
     /// Length of its answer.
     pub output_tokens: u32,
+}
+
+impl Sample {
+    /// From its start to its last token.
+    pub fn took(&self) -> Span {
+        self.itl.iter().fold(self.ttft, |took, gap| took + *gap)
+    }
 }
 
 /// A perfect cache: it holds everything that was sent or answered before.
@@ -68,6 +77,7 @@ impl Samples {
         match item {
             StreamItem::Started(started) => {
                 (sample.ttft, sample.prompt) = (now.since(Time::ZERO + sample.at), started.prompt);
+                sample.node = Some(started.serving_node);
             }
             StreamItem::Tokens(_) => {
                 sample.itl.extend(self.last.insert(id, now).map(|last| now.since(last)));

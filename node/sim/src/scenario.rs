@@ -72,6 +72,8 @@ pub struct Cluster {
     pub context: u32,
     /// Divides the engine's step times; 1 is the published timing of Dynamo's mocker (1).
     pub speedup: f64,
+    /// Further factors on the speed, which the nodes take in turn (none).
+    pub speeds: Vec<f64>,
     /// Within a strict tier no request is overtaken by one that arrives later by more than so many
     /// milliseconds, and a quarter of a second (5000).
     pub starvation_ms: u64,
@@ -105,6 +107,10 @@ pub struct Workload {
     pub long_tokens: u32,
     /// Most tokens of an answer, from 1 to this (40).
     pub output_tokens: u32,
+    /// The hint `osl` is so many times the answer's true length; 0 sends none (1).
+    pub osl_scale: f64,
+    /// All sessions begin in one instant, instead of during the first third of the run (false).
+    pub start_together: bool,
     /// Scales the pauses between turns: 1 is what was measured on coding agents, median 9 s (0.02).
     pub pause_scale: f64,
     /// Longest pause in milliseconds, after scaling (5000).
@@ -200,6 +206,7 @@ impl Default for Cluster {
             max_batched_tokens: 8192,
             context: 32_768,
             speedup: 1.0,
+            speeds: Vec::new(),
             starvation_ms: 5000,
             level_after_s: 600,
             buggify: false,
@@ -220,6 +227,8 @@ impl Default for Workload {
             long_results: 0.0,
             long_tokens: 20_000,
             output_tokens: 40,
+            osl_scale: 1.0,
+            start_together: false,
             pause_scale: 0.02,
             pause_max_ms: 5000,
             priorities: 0.2,
@@ -351,6 +360,9 @@ impl Scenario {
             "64 to the pool's capacity in tokens",
         )?;
         within("cluster.speedup", c.speedup, 0.05, 1e6, "0.05 to 1000000")?;
+        c.speeds
+            .iter()
+            .try_for_each(|it| within("cluster.speeds", *it, 0.05, 100.0, "0.05 to 100"))?;
         within("cluster.starvation_ms", c.starvation_ms, 100, 600_000, "100 to 600000")?;
         self.check_workload()?;
         let n = &self.network;
@@ -382,6 +394,7 @@ impl Scenario {
         within("workload.system_tokens", w.system_tokens, 0, 1 << 20, "0 to 1048576")?;
         within("workload.turn_tokens", w.turn_tokens, 1, 1 << 20, "1 to 1048576")?;
         within("workload.output_tokens", w.output_tokens, 1, 4096, "1 to 4096")?;
+        within("workload.osl_scale", w.osl_scale, 0.0, 1e4, "0 to 10000")?;
         within("workload.pause_max_ms", w.pause_max_ms, 0, 3_600_000, "0 to 3600000")?;
         within("workload.pause_scale", w.pause_scale, 0.0, 100.0, "0 to 100")?;
         within("workload.trace_time_scale", w.trace_time_scale, 0.0, 1e6, "0 to 1000000")?;

@@ -243,6 +243,11 @@ impl World {
         }
         self.plan(self.now + WEATHER_EVERY, Event::Weather);
         self.network_weather();
+        let slow_from = Span::secs(self.scenario.faults.slow_from_s.into());
+        if slow_from > Span::ZERO && self.now.since(Time::ZERO) >= slow_from {
+            let engines = self.live(0).into_iter().flat_map(|live| live.engines.values_mut());
+            engines.for_each(|engine| engine.machine.compute_mut().set_decode_speed(0.5));
+        }
         self.node_weather();
     }
 

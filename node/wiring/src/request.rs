@@ -109,6 +109,7 @@ impl Context {
             prefix: &prompt.prefix,
             tokens: count(&prompt.tokens),
             osl: prompt.hints.osl,
+            max_tokens: prompt.limits.max_tokens,
             session: prompt.session.as_ref(),
             needs: &route.needs,
             me: self.me,

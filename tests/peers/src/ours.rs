@@ -94,6 +94,7 @@ pub fn decisions() {
                 prefix: &prefix,
                 tokens,
                 osl,
+                max_tokens: u32::MAX,
                 session,
                 needs: &needs,
                 me,

@@ -9,8 +9,8 @@ fn a_quick_look_at_the_frontend_gives_all_figures() {
     let ended = bench.run("bench frontend --quick --json");
     assert_eq!(ended.code, Some(0), "{ended:?}");
     let report: FrontendReport = serde_json::from_str(&ended.stdout).unwrap();
-    // Five arms at each concurrency, a session for each history, nine looks at the memory.
-    assert_eq!((report.short.len(), report.turns.len(), report.memory.len()), (10, 2, 9));
+    // Five arms at each concurrency and six paced ones, a session for each history, nine looks at the memory.
+    assert_eq!((report.short.len(), report.turns.len(), report.memory.len()), (16, 2, 9));
     for short in &report.short {
         assert!(short.requests > 0 && short.failed == 0, "{short:?}");
         assert!(short.entry_us > 0.0 && short.latency_ms.p99 >= short.latency_ms.p50, "{short:?}");

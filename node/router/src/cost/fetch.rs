@@ -105,21 +105,28 @@ impl Pricing<'_> {
         best
     }
 
-    /// The split at token `end`, whose blocks another engine has computed in `ready_ms`. They are fetched
-    /// as they come. `None` if they cannot pass through both DRAM tiers within one site.
-    pub(crate) fn after(&self, source: &Pricing<'_>, end: u32, ready_ms: f64) -> Option<Choice> {
-        let [local, ..] = self.locals();
+    /// Milliseconds to fetch so many `tokens` of the prompt's first `end` once another engine has computed
+    /// them. `None` if they cannot pass through both DRAM tiers within one site.
+    pub(super) fn fetch_ms(&self, source: &Pricing<'_>, end: u32, tokens: u32) -> Option<f64> {
         // A node lends at most half of its DRAM.
         let fits = |it: &Pricing<'_>| it.profile().dram_blocks / 2 >= end / self.block();
-        let possible = end > local.tokens
-            && source.node.view.node != self.node.view.node
+        let possible = source.node.view.node != self.node.view.node
             && source.node.site() == self.node.site()
             && source.report.storage == self.report.storage
             && fits(self)
             && fits(source);
         let way = possible.then(|| self.way_from(source.node))??;
-        let sent_ms = way.ms(f64::from(end - local.tokens) * self.bytes_per_token());
-        let mut choice = self.price(local, end, HANDOFF_MS + sent_ms.max(ready_ms + way.rtt_ms));
+        Some(way.ms(f64::from(tokens) * self.bytes_per_token()))
+    }
+
+    /// The split at token `end`, whose blocks another engine has computed in `ready_ms`. They are fetched
+    /// as they come.
+    pub(crate) fn after(&self, source: &Pricing<'_>, end: u32, ready_ms: f64) -> Option<Choice> {
+        let [local, ..] = self.locals();
+        let tokens = end.checked_sub(local.tokens).filter(|tokens| *tokens > 0)?;
+        let (sent_ms, rtt_ms) =
+            (self.fetch_ms(source, end, tokens)?, self.fetch_ms(source, end, 0)?);
+        let mut choice = self.price(local, end, HANDOFF_MS + sent_ms.max(ready_ms + rtt_ms));
         let (node, queue_ms) = (source.node.view.node, choice.terms.queue_ms);
         choice.sources = vec![self.source(node, local.tokens, end, end, queue_ms)];
         choice.wait = Span::from_ms(choice.terms.onboard_ms * HANDOFF_WITHIN.0 + HANDOFF_WITHIN.1);

@@ -13,11 +13,11 @@ fn candidate(world: &World, n: u8, names: &[protocol::hash::PrefixHash], tokens:
 
 #[test]
 fn parts_are_milliseconds() {
-    let params = Params { decode_weight: 0.5, gpu_weight: 0.25, ..Params::default() };
+    let params = Params { ttft_weight: 0.5, gpu_weight: 0.25, ..Params::default() };
     let mut world = World::new(1, params);
     world.load(0, |load| {
         load.prefill_tokens = 500;
-        load.active_blocks = 1_638;
+        (load.running, load.active_blocks) = (3, 1_638);
         load.attention_ns = 100.0;
     });
     let names = prompt(1, 0, 2_000);
@@ -29,12 +29,14 @@ fn parts_are_milliseconds() {
     let attention = (976.0 * 1_024.0 + 976.0 * 976.0 / 2.0) * 100e-6;
     assert!((estimate.prefill_ms - (97.6 + attention)).abs() < 1e-2);
     assert!((estimate.gpu_ms - estimate.prefill_ms * 0.25).abs() < 1e-3);
-    let fill = (1_638.0 + (2_000.0 + 256.0) / 16.0) / 16_384.0;
-    assert!((estimate.decode_ms - 0.5 * 256.0 * 10.0 * fill).abs() < 1e-2);
-    let sum = estimate.queue_ms.max(estimate.onboard_ms)
-        + estimate.prefill_ms
+    assert_eq!((estimate.output_tokens, estimate.decode_ms), (256, 255.0 * estimate.itl_ms));
+    assert!((8.0..11.0).contains(&estimate.itl_ms) && estimate.batch_ms > 0.0, "{estimate:?}");
+    assert!((estimate.delay_ms - 3.0 * estimate.prefill_ms).abs() < 1e-3);
+    let sum = (estimate.queue_ms.max(estimate.onboard_ms) + estimate.prefill_ms) * 1.5
         + estimate.decode_ms
-        + estimate.gpu_ms;
+        + estimate.gpu_ms
+        + estimate.delay_ms
+        + estimate.batch_ms;
     assert!((estimate.cost_ms - sum).abs() < 1e-2);
     assert_eq!((estimate.local_tokens, estimate.peer_tokens), (1_024, 0));
     assert_eq!(estimate.computed_tokens, 976);
@@ -87,7 +89,7 @@ fn a_new_engine_waits_for_a_fetch_as_long_as_the_holder_would_compute() {
 
 #[test]
 fn nvme_is_dearer_than_dram_and_cheaper_than_the_network() {
-    let params = Params { gpu_weight: 0.0, decode_weight: 0.0, ..Params::default() };
+    let params = Params { gpu_weight: 0.0, ..Params::default() };
     let names = prompt(1, 0, 4_096);
     let onboard = |holders: &[(u8, Holder)]| {
         let mut world = World::new(2, params);
@@ -233,7 +235,9 @@ proptest! {
         let names = prompt(1, 0, 40_000);
         let cost = |load: EngineLoad, cached: u32| {
             let mut world = World::new(1, Params::default());
-            world.load(0, |place| *place = load);
+            // Equal steps with more load would show a faster engine, so only the first report has these.
+            world.load(0, |place| *place = EngineLoad { running: 1, active_blocks: 100, ..load });
+            world.load(0, |place| *place = EngineLoad { decode_ms: 0.0, ..load });
             if cached > 0 {
                 world.cache(0, &names, cached * 64);
             }

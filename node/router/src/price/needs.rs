@@ -72,14 +72,17 @@ pub(super) fn apply(needs: &Needs, engines: &[Pricing<'_>], priced: &mut [Priced
             one.choice.terms.cost_ms *= 1.0 - share;
         }
         let slow = needs.ttft_ms.is_some_and(|most| one.choice.terms.ttft_ms() > most)
-            || needs.itl_ms.is_some_and(|most| engine.speed.decode_ms > most);
+            || needs.itl_ms.is_some_and(|most| one.choice.terms.itl_ms > most);
         one.excluded = (decodes && one.role == Role::Prefill)
             .then_some(Why::Role)
             .or(slow.then_some(Why::Slow));
     }
     if !needs.refuse && priced.iter().all(|one| one.excluded.is_some()) {
         for one in priced {
-            one.excluded.take_if(|why| *why == Why::Slow);
+            // Who asks for an early first token gets the earliest.
+            if one.excluded.take_if(|why| *why == Why::Slow).is_some() && needs.itl_ms.is_none() {
+                one.choice.terms.cost_ms = one.choice.terms.ttft_ms();
+            }
         }
     }
 }

@@ -29,22 +29,68 @@ fn burst(
 }
 
 #[test]
-fn equal_cold_prompts_meet_on_one_node() {
-    let world = World::new(4, Params::default());
-    let (nodes, cold) = burst(&world, 32, |_| prompt(1, 0, 4_000));
-    assert_eq!((nodes.len(), cold), (1, 1), "{nodes:?}");
+fn equal_cold_prompts_meet_on_one_node_unless_their_answers_are_long() {
+    for (osl, engines) in [(8, 1), (1_000, 4)] {
+        let world = World::new(4, Params { osl, ..Params::default() });
+        let (nodes, cold) = burst(&world, 32, |_| prompt(1, 0, 4_000));
+        assert_eq!((nodes.len(), cold), (engines, engines as u32), "{nodes:?}");
+    }
 }
 
 #[test]
 fn a_burst_beyond_one_pool_spreads_by_capacity() {
     let mut world = World::new(4, Params::default());
-    // A pool takes the prompt once (250 blocks) and the answers (16 blocks each) of 16 requests.
-    for n in 0..4 {
-        world.load(n, |load| load.total_blocks = 250 + 16 * 16);
+    // The first pool takes the prompt once (250 blocks) and the answers (16 blocks each) of 4 requests.
+    world.load(0, |load| load.total_blocks = 250 + 4 * 16);
+    let (nodes, _) = burst(&world, 32, |_| prompt(1, 0, 4_000));
+    assert!(nodes.len() >= 3 && nodes.get(&0) <= Some(&4), "{nodes:?}");
+}
+
+#[test]
+fn a_long_answer_leaves_a_busy_holder_and_a_short_one_or_a_ttft_target_stays() {
+    let (mut world, names) = (World::new(2, Params::default()), prompt(1, 0, 4_000));
+    world.learn(1, &[stored(ENGINE, &names, 0, 3_968)]);
+    world.load(1, |load| (load.running, load.active_blocks, load.decode_ms) = (12, 6_000, 25.0));
+    let to = |osl, ttft_ms| {
+        let needs = Needs { ttft_ms, ..Needs::default() };
+        let query = Query { osl: Some(osl), needs: &needs, ..query(&names, 4_000) };
+        world.prices(&query, Policy::KV).place(0, None).unwrap().placed.plan.decode.node.0[0]
+    };
+    assert_eq!(
+        [to(1_000, None), to(4, None), to(1_000, Some(100.0)), to(1_000, Some(1.0))],
+        [0, 1, 1, 1]
+    );
+}
+
+#[test]
+fn own_answers_count_from_their_placement_to_their_end_whatever_heartbeats_say() {
+    let (mut world, names) = (World::new(1, Params::default()), prompt(1, 0, 640));
+    let running = |world: &World| world.explain(&query(&names, 640)).candidates[0].load.running;
+    let placement = world.prices(&query(&names, 640), Policy::KV).place(0, None).unwrap();
+    let (flight, _) = world.loads.placed(&placement.placed, &names, world.now);
+    let answer = flight.answer(&placement);
+    for reported in [0, 1, 1] {
+        assert_eq!(running(&world), 1);
+        world.now += Span::millis(500);
+        world.load(0, |load| load.running = reported);
     }
-    let (nodes, cold) = burst(&world, 32, |_| prompt(1, 0, 4_000));
-    assert!(cold <= 3 && nodes.len() as u32 == cold, "{cold} prefills on {nodes:?}");
-    assert!(nodes.values().all(|n| *n <= 20), "{nodes:?}");
+    answer.ended(10, world.now);
+    world.load(0, |load| load.running = 1);
+    assert_eq!(running(&world), 0);
+    world.now += Span::millis(500);
+    world.load(0, |load| load.running = 1);
+    assert_eq!(running(&world), 1, "that of another entry node");
+}
+
+#[test]
+fn the_two_tier_policy_follows_the_cache_until_loads_are_far_apart() {
+    let (mut world, names) = (World::new(2, Params::default()), prompt(1, 0, 4_000));
+    world.cache(1, &names, 1_280);
+    for (tokens, running, to) in [(2_000, 32, 1), (2_000, 33, 0), (4_000, 1, 0)] {
+        world.load(1, |load| load.running = running);
+        let placed = world.place(&names, tokens, policy("dynamo-two-tier"), 0).unwrap();
+        assert_eq!(placed.plan.decode.node, node(to), "{tokens} {running}");
+    }
 }
 
 #[test]
@@ -183,7 +229,7 @@ fn labels_taints_and_time_targets_choose_and_refuse() {
     world.load(2, |load| load.prefill_rate = 8_000.0);
     let names = prompt(1, 0, 4_000);
     let to = |needs: Needs| {
-        let query = Query { needs: &needs, ..query(&names, 4_000) };
+        let query = Query { needs: &needs, osl: Some(1), ..query(&names, 4_000) };
         world.prices(&query, Policy::KV).place(0, None).map(|it| it.placed.plan.prefill.node.0[0])
     };
     let require = |label: &str| Needs { require: vec![label.into()], ..Needs::default() };

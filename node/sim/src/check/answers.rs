@@ -42,7 +42,7 @@ pub(super) struct Answers {
 
 impl Answers {
     pub(super) fn new(scenario: &Scenario) -> Self {
-        let config = engine_config(scenario, EngineId(0));
+        let config = engine_config(scenario, 0, EngineId(0));
         Self { config, requests: BTreeMap::new(), over: BTreeMap::new() }
     }
 

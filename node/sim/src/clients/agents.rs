@@ -20,7 +20,8 @@ enum State {
 
 /// An agent and its conversation.
 pub(crate) struct Agent {
-    family: u64,
+    /// Number of the session that it, or its lead, has taken over.
+    session: u32,
     /// Names its session.
     name: String,
     state: State,
@@ -53,24 +54,27 @@ impl World {
     /// Sends the first agents to work, not all at once.
     pub(crate) fn start_agents(&mut self) {
         for lead in 0..self.clients.workload.sessions {
-            let agent = self.hire(u64::from(lead), None);
-            let half = Span(u64::from(self.scenario.seconds) * 300_000_000);
-            let at = self.now + Span(self.clients.dice.below(half.0 + 1));
-            self.plan(at, Event::Agent(agent));
+            let agent = self.hire(lead, None);
+            let within = u64::from(self.scenario.seconds) * 300_000_000;
+            let after = match self.clients.workload.start_together {
+                true => Span::secs(crate::STARTS_AFTER_S.into()),
+                false => Span(self.clients.dice_of(lead).below(within + 1)),
+            };
+            self.plan(self.now + after, Event::Agent(agent));
         }
     }
 
     /// A new agent with a new task.
-    fn hire(&mut self, number: u64, lead: Option<usize>) -> usize {
+    fn hire(&mut self, session: u32, lead: Option<usize>) -> usize {
         let w = self.clients.workload.clone();
-        let family = number % u64::from(w.families);
-        let task = self.clients.dice.between(1, u64::from(w.turn_tokens) * 2);
+        let family = u64::from(session % w.families);
+        let task = self.clients.dice_of(session).between(1, u64::from(w.turn_tokens) * 2);
         let mut history = system_prompt(family, w.system_tokens);
         history.extend(self.clients.tokens(task));
         let pins = lead.is_none() && self.clients.dice.share(w.pins);
         let id = self.clients.agents.len();
         self.clients.agents.push(Agent {
-            family,
+            session,
             name: format!("agent-{id}"),
             state: State::Working,
             lead,
@@ -102,10 +106,10 @@ impl World {
             return self.agent_stops(id);
         }
         let room = (context as usize).saturating_sub(agent.history.len() + 1);
-        let max_tokens = match is_new {
-            true => self.clients.dice.between(1, u64::from(most)) as u32,
-            false => agent.max_tokens,
-        };
+        let (session, mut max_tokens) = (agent.session, agent.max_tokens);
+        if is_new {
+            max_tokens = self.clients.dice_of(session).between(1, u64::from(most)) as u32;
+        }
         if room < max_tokens as usize {
             return self.agent_ends(id); // a real one would compact its history
         }
@@ -150,10 +154,13 @@ impl World {
         let w = &self.clients.workload;
         let (scale, most) = (w.pause_scale, Span::millis(w.pause_max_ms));
         let (result, subs) = (u64::from(w.turn_tokens) * 2, w.sub_agents);
-        let long = w.long_results > 0.0 && self.clients.dice.share(w.long_results);
-        let count = if long { w.long_tokens.into() } else { self.clients.dice.between(1, result) };
+        let (long_results, long_tokens) = (w.long_results, w.long_tokens);
+        let Some(session) = self.clients.agents.get(id).map(|agent| agent.session) else { return };
+        let dice = self.clients.dice_of(session);
+        let long = long_results > 0.0 && dice.share(long_results);
+        let count = if long { long_tokens.into() } else { dice.between(1, result) };
         let result = self.clients.tokens(count);
-        let pause = pauses::pause(&mut self.clients.dice, scale, most);
+        let pause = pauses::pause(self.clients.dice_of(session), scale, most);
         let Some(agent) = self.clients.agents.get_mut(id) else { return };
         agent.tries = 0;
         agent.asks = false;
@@ -172,10 +179,9 @@ impl World {
             agent.has_delegated = true;
             agent.state = State::Waiting;
             agent.subs_left = subs;
-            let family = agent.family;
             for _ in 0..subs {
-                let sub = self.hire(family, Some(id));
-                let pause = pauses::pause(&mut self.clients.dice, scale, most);
+                let sub = self.hire(session, Some(id));
+                let pause = pauses::pause(self.clients.dice_of(session), scale, most);
                 self.plan(now + pause, Event::Agent(sub));
             }
             return;
@@ -191,12 +197,12 @@ impl World {
         agent.asks = false;
         agent.history = Vec::new();
         agent.prefix = Vec::new();
-        let (lead, family) = (agent.lead, agent.family);
+        let (lead, session) = (agent.lead, agent.session);
         match lead {
             Some(lead) => self.sub_returned(lead),
             None if self.stormy => {
-                let next = self.hire(family, None);
-                let pause = self.clients.dice.span(Span::millis(1), Span::millis(500));
+                let next = self.hire(session, None);
+                let pause = self.clients.dice_of(session).span(Span::millis(1), Span::millis(500));
                 self.plan(now + pause, Event::Agent(next));
             }
             None => {}

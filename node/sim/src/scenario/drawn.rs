@@ -20,6 +20,9 @@ impl Scenario {
         drawn.draw_node_faults(&mut dice);
         drawn.draw_places(&mut dice);
         drawn.draw_model(&mut Dice::new(seed, "model"));
+        if Dice::new(seed, "slow node").share(0.1) {
+            drawn.faults.slow_from_s = drawn.seconds.div_ceil(2);
+        }
         drawn
     }
 

@@ -30,6 +30,8 @@ pub struct Faults {
     pub wan_cut_from_s: u32,
     /// Longest cut of any kind, in seconds (6).
     pub cut_max_s: u64,
+    /// The first node decodes at half its speed from this second on; 0 is never (0).
+    pub slow_from_s: u32,
     /// Nodes that stand still (0).
     pub freezes_per_minute: f64,
     /// Longest freeze, in milliseconds (0: 10000 where freezes happen).
@@ -130,6 +132,7 @@ impl Faults {
             ("dram_flips", |f| f.dram_flips_per_minute = 0.0),
             ("disk_full", |f| f.disk_full_blocks = 0),
             ("newer_nodes", |f| f.newer_nodes = 0),
+            ("slow_node", |f| f.slow_from_s = 0),
             ("older_nodes", |f| f.older_nodes = 0),
             ("upgrades", |f| f.upgrades_per_minute = 0.0),
             ("downgrades", |f| f.downgrades_per_minute = 0.0),

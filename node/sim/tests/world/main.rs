@@ -2,6 +2,7 @@
 //! bugs, which show that the checkers can fail.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // tests
 
+mod balance;
 mod placement;
 mod plants;
 mod seeds;

@@ -19,7 +19,7 @@ use protocol::prompt::{
 use protocol::time::{Span, Time};
 use protocol::wire::handshake::VERSION;
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
-use router::{InFlight, Placement};
+use router::{Answering, InFlight, Placement};
 use std::sync::Arc;
 
 /// The request ends with this loss, so that a prompt that kills engines or nodes stops there.
@@ -83,6 +83,8 @@ struct Attempt {
     placed: Placed,
     /// Counts the prefill against its target until it is done.
     flight: Option<InFlight>,
+    /// Counts the answer against it.
+    answering: Option<Answering>,
     /// Tokens that earlier attempts answered.
     resumed: u32,
     /// Held until their tokens come, which may never be.
@@ -258,19 +260,22 @@ impl Ask {
     }
 
     fn open(&mut self, prompt: Prompt, placement: Placement, now: Time, out: &mut Vec<Out>) {
-        let (Placement { placed, wait, prefill }, resumed) = (placement, count(&self.answered));
+        let (Placement { placed, wait, prefill, .. }, resumed) =
+            (placement.clone(), count(&self.answered));
         // Once it is under way, a request is not refused for its time targets.
         (self.route.chosen, self.route.needs.refuse) = (None, false);
         self.handoff.take_if(|it| !it.broken || self.sources.is_some());
         let prefill = prefill.map(|theirs| self.begin_prefill(&prompt, theirs, &placed, now, out));
         // While it waits for a source it is not in the engine, so an equal prompt could not follow it there.
         let prefix = if wait > Span::ZERO { &[] } else { prompt.prefix.as_slice() };
-        let flight = Some(self.count_in(&placed, prefix, now, out));
+        let flight = self.count_in(&placed, prefix, now, out);
+        let (answering, flight) = (Some(flight.answer(&placement)), Some(flight));
         self.prompt.controls.clone_from(&prompt.controls);
         let retry = self.losses.contains(&placed.plan.prefill) && self.looks < LOOKS_MAX;
         self.attempt = Some(Attempt {
             placed: placed.clone(),
             flight,
+            answering,
             resumed,
             logprobs: None,
             silent: 0,
@@ -319,7 +324,7 @@ impl Ask {
             self.refusal = Some(refusal);
             self.cause = self.cause.or(self.moved.then_some(cause));
         }
-        (!self.over).then_some(Attempt { flight: None, ..attempt })
+        (!self.over).then_some(Attempt { flight: None, answering: None, ..attempt })
     }
 
     fn set_back(&mut self, cause: Cause, refusal: Refusal, now: Time, out: &mut Vec<Out>) {
@@ -410,6 +415,7 @@ impl Ask {
             }
             StreamItem::Finished(Finish { reason, prompt, output_tokens }) => {
                 let output_tokens = output_tokens.saturating_add(attempt.resumed);
+                attempt.answering.take().into_iter().for_each(|it| it.ended(output_tokens, now));
                 if !self.moved {
                     self.sources = Some(prompt);
                 }
@@ -511,7 +517,13 @@ impl Machine for Ask {
         match input {
             In::Blocked(blocked) => self.blocked_since = blocked.then_some(now),
             _ if self.over => {}
-            In::Cancel => self.end(out),
+            In::Cancel => {
+                // The frontend ends answers in this way at a stop string or a tool call.
+                let answering = self.attempt.as_mut().and_then(|it| it.answering.take());
+                let begun = answering.filter(|_| !self.answered.is_empty());
+                begun.into_iter().for_each(|it| it.ended(count(&self.answered), now));
+                self.end(out);
+            }
             In::Stop => self.fail(Refusal::Gone, out),
             In::Prefill(answer) => self.prefill_answered(answer, now, out),
             In::Answer(ServeAnswer::Item(item)) => self.item(item, now, out),
