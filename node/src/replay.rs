@@ -9,7 +9,7 @@ use crate::sim::{read_scenario, read_trace, unfit, warn_of_omissions};
 use load::client::Client;
 use load::replay::live::Cluster;
 use load::replay::simulated::{Run, run_all};
-use load::replay::{Arm, Report, Slo};
+use load::replay::{Arm, Report, Slo, sweep};
 use protocol::id::Target;
 use router::external::{Outcome, Question};
 use sim::{External, Player, Scenario, Trace};
@@ -42,7 +42,12 @@ pub(crate) struct Replay {
     /// `no-priority:NAME` hides the requests' priorities from it. Further prefixes, which can be
     /// combined: `lru:`, `no-prefetch:`, `no-tiers:`, `pins:` (each turn) and `hints:` (tool latency).
     #[arg(long, value_delimiter = ',', default_value = "round-robin,kv", conflicts_with = "node")]
+    #[arg(default_value_if("sweep", "true", sweep::POLICIES))]
     policy: Vec<String>,
+    /// Run many clusters and loads, and compare the turns of the first policy with those of the best
+    /// other one [default policies: kv and five others].
+    #[arg(long, conflicts_with_all = ["node", "sessions", "html"])]
+    sweep: bool,
     /// Runs of each policy and load.
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1000))]
     seeds: u16,
@@ -106,6 +111,17 @@ pub(crate) async fn run(args: Replay) -> Result<(), Fault> {
     });
     let page = page.transpose()?;
     let slo = Slo { ttft_ms: args.slo_ttft_ms.into(), itl_ms: args.slo_itl_ms.into() };
+    if args.sweep {
+        let mut arms = tokio::task::block_in_place(|| args.simulated(trace.as_ref(), &loads, slo))?
+            .into_iter();
+        let row = |cell| sweep::Row::new(cell, arms.by_ref().take(args.policy.len()).collect());
+        let rows: Vec<_> = sweep::cells(trace.is_some()).iter().map(row).collect();
+        match serde_json::to_string_pretty(&rows) {
+            Ok(json) if args.json => print(json),
+            _ => print(sweep::table(&rows)),
+        }
+        return Ok(());
+    }
     let (arms, place) = match &trace {
         Some(trace) if !args.node.is_empty() => {
             (args.live(trace, &loads, slo).await?, "running".to_owned())
@@ -161,20 +177,29 @@ fn vary<'a>(scenario: &mut Scenario, name: &'a str) -> &'a str {
 impl Replay {
     /// The sessions and the scenario of each load.
     fn loads(&self, trace: Option<&Trace>) -> Result<Vec<(u32, Scenario)>, Fault> {
-        let mut base = self
+        let base = self
             .scenario
             .as_deref()
             .map_or_else(|| Scenario::parse(AGENTS).map_err(unfit), read_scenario)?;
-        base.seconds = self.seconds.unwrap_or(base.seconds);
         let own =
             [if trace.is_some() { base.workload.trace_sessions } else { base.workload.sessions }];
-        let load = |sessions: &u32| {
+        let with_sessions = |sessions: &u32| {
             let mut scenario = base.clone();
             (scenario.workload.sessions, scenario.workload.trace_sessions) = (*sessions, *sessions);
-            scenario.check().map(|()| (*sessions, scenario)).map_err(unfit)
+            scenario
         };
-        let sessions = if self.sessions.is_empty() { &own[..] } else { &self.sessions };
-        let loads = sessions.iter().map(load).collect::<Result<Vec<_>, _>>()?;
+        let scenarios: Vec<_> = match &self.sessions[..] {
+            _ if self.sweep => {
+                sweep::cells(trace.is_some()).iter().map(|cell| cell.scenario(&base)).collect()
+            }
+            [] => own.iter().map(with_sessions).collect(),
+            sessions => sessions.iter().map(with_sessions).collect(),
+        };
+        let load = |mut scenario: Scenario| {
+            scenario.seconds = self.seconds.unwrap_or(scenario.seconds);
+            scenario.check().map(|()| (scenario.workload.sessions, scenario)).map_err(unfit)
+        };
+        let loads = scenarios.into_iter().map(load).collect::<Result<Vec<_>, _>>()?;
         if let Some(trace) = trace {
             warn_of_omissions(&trace.fit(&with_start(&loads[0].1)), &loads[0].1);
         }

@@ -3,6 +3,7 @@
 mod html;
 pub mod live;
 pub mod simulated;
+pub mod sweep;
 #[cfg(test)]
 mod tests;
 
@@ -44,6 +45,12 @@ pub struct Arm {
     /// The figures that `bench agents` has too. Open loop has 0 sessions.
     #[serde(flatten)]
     pub figures: report::Arm,
+    /// Requests that were answered in full.
+    pub turns: u64,
+    /// Half the width of the 95 % confidence interval of that sum; none for one run.
+    pub turns_ci95: Option<f64>,
+    /// From a request's start to its last token.
+    pub turn_ms: Percentiles,
     /// Requests that `kv` placed because the Python policy failed.
     pub policy_fallbacks: u64,
     /// Tokens that were computed although a perfect cache would have held them.
@@ -91,7 +98,9 @@ impl Arm {
         let samples = || runs.iter().flatten();
         let mut recorder = Recorder::new(policy, sessions, samples().count() as u64);
         let (mut good, mut tokens, mut classes) = (0u64, 0u64, BTreeMap::<_, Times>::new());
+        let mut whole_turns = Times::default();
         for sample in samples().filter(|sample| sample.served) {
+            whole_turns.add(duration(sample.took()));
             let (p, ttft) = (sample.prompt, duration(sample.ttft));
             let cached = CachedTokens {
                 gpu: p.gpu.into(),
@@ -112,7 +121,7 @@ impl Arm {
             classes.entry(class).or_default().add(ttft);
         }
         let seconds = |run: &Vec<Sample>| {
-            let end = |it: &Sample| it.itl.iter().fold(it.at + it.ttft, |end, gap| end + *gap);
+            let end = |it: &Sample| it.at + it.took();
             Some(
                 (run.iter().map(end).max()?.as_ms() - run.iter().map(|it| it.at).min()?.as_ms())
                     / 1e3,
@@ -124,7 +133,11 @@ impl Arm {
         let lost = |it: &Sample| it.ceiling.saturating_sub(it.prompt.cached());
         let returns = || samples().filter(|it| it.served && it.after_tools);
         let cached = returns().filter(|it| lost(it) <= it.ceiling / 20).count() as f64;
+        let turns = runs.iter().map(|run| run.iter().filter(|it| it.served).count() * runs.len());
         Self {
+            turns: figures.requests - figures.failed,
+            turns_ci95: confidence(&turns.map(|it| it as f64).collect::<Vec<_>>()),
+            turn_ms: whole_turns.percentiles(),
             policy_fallbacks: 0,
             recomputed_tokens: samples().filter(|it| it.served).map(|it| u64::from(lost(it))).sum(),
             tool_returns_cached: returns()
@@ -153,25 +166,27 @@ impl Arm {
         }
     }
 
-    fn cells(&self) -> [String; 14] {
+    fn cells(&self) -> [String; HEADS.len()] {
         let f = &self.figures;
         let high = self.ttft_ms_by_priority.get("high").and_then(|it| it.p50);
-        let interval = self.ttft_p90_ci95_ms.map(|ms| format!(" ±{ms:.0}")).unwrap_or_default();
+        let interval = |half: Option<f64>| half.map(|it| format!(" ±{it:.0}")).unwrap_or_default();
         [
             match self.policy_fallbacks {
                 0 => f.policy.clone(),
                 count => format!("{} (failed {count} times)", f.policy),
             },
             self.load(),
-            f.requests.to_string(),
+            self.turns.to_string() + &interval(self.turns_ci95),
             f.failed.to_string(),
+            whole(self.turn_ms.p50),
+            whole(self.turn_ms.p90),
+            whole(Some(self.output_tokens_s)),
             whole(f.ttft_ms.p50),
-            whole(f.ttft_ms.p90) + &interval,
+            whole(f.ttft_ms.p90) + &interval(self.ttft_p90_ci95_ms),
             whole(f.ttft_ms.p99),
             whole(high),
             whole(f.itl_ms.p50),
             whole(f.itl_ms.p99),
-            whole(Some(self.output_tokens_s)),
             format!("{:.3}", f.cached_share),
             format!("{:.3}", f.ceiling),
             format!("{:.3}", self.slo_attainment),
@@ -179,36 +194,41 @@ impl Arm {
     }
 }
 
-const HEADS: [&str; 14] = [
-    "policy", "sessions", "requests", "failed", "TTFT p50", "p90", "p99", "high p50", "ITL p50",
-    "p99", "tok/s", "cached", "ceiling", "SLO",
+const HEADS: [&str; 16] = [
+    "policy", "sessions", "turns", "failed", "turn p50", "p90", "tok/s", "TTFT p50", "p90", "p99",
+    "high p50", "ITL p50", "p99", "cached", "ceiling", "SLO",
 ];
+
+/// Lines with the first column aligned left, and the others right.
+fn aligned<Row: AsRef<[String]>>(rows: &[Row]) -> String {
+    let cells = |column| rows.iter().filter_map(move |row| row.as_ref().get::<usize>(column));
+    let cell = |(column, cell): (usize, &String)| match (
+        column,
+        cells(column).map(|it| it.chars().count()).max().unwrap_or(0),
+    ) {
+        (0, width) => format!("{cell:<width$}"),
+        (_, width) => format!("  {cell:>width$}"),
+    };
+    let lines =
+        rows.iter().map(|row| row.as_ref().iter().enumerate().map(cell).collect::<String>());
+    lines.collect::<Vec<_>>().join("\n")
+}
 
 impl Report {
     /// For a terminal.
     pub fn table(&self) -> String {
         let rows: Vec<_> =
             [HEADS.map(String::from)].into_iter().chain(self.arms.iter().map(Arm::cells)).collect();
-        let width =
-            |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-        let cell = |(column, cell): (usize, &String)| match (column, width(column)) {
-            (0, width) => format!("{cell:<width$}"),
-            (_, width) => format!("  {cell:>width$}"),
-        };
-        let lines = rows.iter().map(|row| row.iter().enumerate().map(cell).collect::<String>());
-        [self.title.clone()]
-            .into_iter()
-            .chain(lines)
-            .chain([self.legend()])
-            .collect::<Vec<_>>()
-            .join("\n")
+        [self.title.clone(), aligned(&rows), self.legend()].join("\n")
     }
 
     fn legend(&self) -> String {
         let Slo { ttft_ms, itl_ms } = self.slo;
         format!(
-            "Times in ms; ± is the 95 % interval over seeds. High: requests with a priority above 0.\n\
-             Ceiling: the cached share with a perfect cache. SLO: share with TTFT ≤ {ttft_ms} and mean ITL ≤ {itl_ms}."
+            "Times in ms; ± is the 95 % interval over seeds. Turn: from a request to its last token.\n\
+             High: requests with a priority above 0. \
+             Ceiling: the cached share with a perfect cache.\n\
+             SLO: share with TTFT ≤ {ttft_ms} and mean ITL ≤ {itl_ms}."
         )
     }
 }

@@ -87,7 +87,7 @@ fn sources(arms: &[Arm]) -> String {
 impl Report {
     /// A page that needs no other file.
     pub fn html(&self) -> String {
-        let row = |tag: &str, cells: [String; 14]| {
+        let row = |tag: &str, cells: [String; HEADS.len()]| {
             format!(
                 "<tr>{}</tr>",
                 cells.map(|cell| format!("<{tag}>{}</{tag}>", escape(&cell))).concat()

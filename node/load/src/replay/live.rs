@@ -40,6 +40,7 @@ fn sample(outcome: &Outcome, at: Duration, ceiling: u32) -> Sample {
         priority: 0,
         after_tools: false,
         served: outcome.ok(),
+        node: None,
         ttft: span(outcome.ttft.unwrap_or_default()),
         itl: outcome.itl.iter().copied().map(span).collect(),
         prompt: PromptSources { gpu, dram, nvme, peer, computed },

@@ -10,6 +10,7 @@ fn run(unit: u64) -> Vec<Sample> {
         priority: i32::from(n <= 10),
         after_tools: false,
         served: true,
+        node: None,
         ttft: Span::millis(n * unit),
         itl: vec![Span::millis(if n == 1 { 30 } else { 10 }); 9],
         prompt: PromptSources { gpu: 60, peer: 20, computed: 20, ..PromptSources::default() },
@@ -31,6 +32,7 @@ fn figures_follow_from_the_requests_and_failures_miss_the_slo() {
         (0.392, 10.1, None)
     );
     assert_eq!(arm.ttft_ms_by_priority["high"].p50.map(f64::round), Some(5.0));
+    assert_eq!((arm.turns, arm.turn_ms.p50.map(f64::round)), (100, Some(141.0)));
     assert_eq!(f.ttft_ms.p90.map(f64::round), Some(90.0));
 }
 
