@@ -6,7 +6,7 @@ pub(crate) use pulse::Pulse;
 
 use crate::api::Job;
 use crate::inbox::{Command, Inbox};
-use crate::outlet::Outlet;
+use crate::outlet::{Delivery, Outlet};
 use batch::{Compute, In, Out, Scheduler, Stats};
 use kernels::Pool;
 use protocol::block::SlotRef;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::Sender;
 
-/// How often channels are looked at while there are any: readers and their leaving send no message.
+/// How often channels are looked at between steps: readers and their leaving send no message.
 const POLL: Duration = Duration::from_millis(5);
 /// Bytes exported between two ticks, so that a long list of exports does not hold up decoding.
 const EXPORT_BYTES: u64 = 4 << 20;
@@ -59,6 +59,7 @@ pub(crate) struct Worker<B: Backend> {
     streams: BTreeMap<LeaseId, Stream>,
     /// Ways out of ended sequences that still hold items.
     drains: Vec<Outlet>,
+    delivery: Delivery,
     /// Copies from the pool to DRAM, oldest first.
     exports: VecDeque<(OpId, SlotRef, SlotRef)>,
     /// The faults that the log has told.
@@ -86,6 +87,7 @@ impl<B: Backend> Worker<B> {
             epoch,
             streams,
             drains,
+            delivery: Delivery::new(),
             exports,
             told,
         }
@@ -103,7 +105,7 @@ impl<B: Backend> Worker<B> {
             }
         }
         while !self.drains.is_empty() {
-            self.drains.retain_mut(|outlet| !outlet.flush());
+            self.sweep();
             std::thread::sleep(POLL);
         }
     }
@@ -129,8 +131,8 @@ impl<B: Backend> Worker<B> {
             self.pulse.rest();
             if self.exports.is_empty() {
                 let deadline = self.scheduler.deadline().map(|time| self.instant(time));
-                let nobody = self.streams.is_empty() && self.drains.is_empty();
-                let poll = (!nobody).then(|| Instant::now() + POLL);
+                let paused = !self.streams.is_empty() && self.scheduler.step_ends().is_none();
+                let poll = (paused || !self.drains.is_empty()).then(|| Instant::now() + POLL);
                 self.inbox.wait([deadline, poll].into_iter().flatten().min());
             }
         }
@@ -182,6 +184,7 @@ impl<B: Backend> Worker<B> {
                 self.perform(now, wish, &mut out);
             }
         }
+        self.delivery.send();
     }
 
     fn perform(&mut self, now: Time, wish: Out, out: &mut Vec<Out>) {
@@ -222,21 +225,22 @@ impl<B: Backend> Worker<B> {
         if let StreamItem::Failed(refusal) = &item {
             tracing::warn!(request = %stream.request, %refusal, "sequence failed");
         }
-        stream.outlet.send(item);
+        stream.outlet.send(item, &mut self.delivery);
     }
 
     /// Looks at the channels: who left, who is full, and who has room again.
     fn sweep(&mut self) {
-        self.drains.retain_mut(|outlet| !outlet.flush());
+        self.drains.retain_mut(|outlet| !outlet.flush(&mut self.delivery));
         let mut inputs = Vec::new();
         for (lease, stream) in &mut self.streams {
-            let blocked = !stream.outlet.flush();
+            let blocked = !stream.outlet.flush(&mut self.delivery);
             if stream.outlet.is_closed() && !std::mem::replace(&mut stream.gone, true) {
                 inputs.push(In::Gone(*lease));
             } else if std::mem::replace(&mut stream.blocked, blocked) != blocked {
                 inputs.push(In::Blocked(*lease, blocked));
             }
         }
+        self.delivery.send();
         inputs.into_iter().for_each(|input| self.give(input));
     }
 
@@ -259,7 +263,8 @@ impl<B: Backend> Worker<B> {
         for (mut outlet, guard) in
             streams.map(|stream| (stream.outlet, stream.guard)).chain(untaken)
         {
-            outlet.send(StreamItem::Failed(refusal.clone()));
+            outlet.send(StreamItem::Failed(refusal.clone()), &mut self.delivery);
+            self.delivery.send();
             self.drains.push(outlet);
             // A guard is foreign code; one that panics must not keep the others.
             let _ = catch_unwind(AssertUnwindSafe(|| drop(guard)));

@@ -40,11 +40,15 @@ const QUESTIONS: u64 = 2_000;
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 /// Turns that two binaries take at each arm.
 const ROUNDS: usize = 5;
+/// The mock's speed where it should cost nothing.
+const FAST: f64 = 1000.0;
+/// Paced streams at once. Few share a step, so they cost most.
+const PACED: [u32; 3] = [1, 4, 32];
 /// Turns before the measured ones.
 const TURNS_BEFORE: u32 = 2;
 
 /// Next to no tiers below the engine: what they cost is measured elsewhere.
-const CONFIG: &str = "[dram]\nmib = 1\n[nvme]\nmib = 0\n[engine.mock]\nspeedup = 1000.0\n\
+const CONFIG: &str = "[dram]\nmib = 1\n[nvme]\nmib = 0\n[engine.mock]\n\
                       answer_tokens = 4096\nkv_tokens = 1048576\nblock_kib = 1024\n";
 
 /// What to measure.
@@ -122,11 +126,14 @@ async fn measure(
     say: &mut impl FnMut(&str),
 ) -> Result<FrontendReport, LoadError> {
     say("starting three nodes and the echo server");
-    let bench = Bench::start(options, &options.binary).await?;
-    let other = match &options.beside {
-        Some(binary) => Some(Bench::start(options, binary).await?),
-        None => None,
+    let start = async |speedup| {
+        let other = match &options.beside {
+            Some(binary) => Some(Bench::start(options, binary, speedup).await?),
+            None => None,
+        };
+        Ok::<_, LoadError>((Bench::start(options, &options.binary, speedup).await?, other))
     };
+    let (bench, other) = start(FAST).await?;
     let mut report = FrontendReport {
         profile: options.profile.clone(),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
@@ -164,6 +171,19 @@ async fn measure(
         report.turns.push(bench.turns(seed, *tokens).await?);
     }
     bench.memory(&mut report.memory, say).await?;
+    drop((bench, other));
+    let (bench, other) = start(1.0).await?;
+    for arm in PACED
+        .into_iter()
+        .flat_map(|at_once| [Path::Local, Path::Hop].map(|path| ("paced", path, at_once)))
+    {
+        say(&format!("paced, {:?}, concurrency {}", arm.1, arm.2));
+        let mut short = bench.short(arm.0, arm.1, arm.2).await?;
+        if let Some(other) = &other {
+            short.of_other = Some(bench.ratio(other, arm).await?);
+        }
+        report.short.push(short);
+    }
     Ok(report)
 }
 
@@ -275,6 +295,7 @@ impl<'a> Bench<'a> {
     async fn start(
         options: &'a FrontendOptions,
         binary: &std::path::Path,
+        speedup: f64,
     ) -> Result<Self, LoadError> {
         let root = tempfile::Builder::new().prefix("dynamo-frontend-").tempdir();
         let root = root.map_err(LoadError::io("create a temporary folder"))?;
@@ -282,7 +303,7 @@ impl<'a> Bench<'a> {
         model::write(&model)?;
         let mut fleet = FleetOptions::new(binary, 3);
         fleet.model = Some(model.display().to_string());
-        fleet.config = CONFIG.into();
+        fleet.config = format!("{CONFIG}speedup = {speedup:?}\n");
         let node = |engine: &str| NodeOptions {
             args: vec!["--engine".into(), engine.into()],
             serving: engine != "none",
@@ -322,15 +343,16 @@ impl<'a> Bench<'a> {
             Path::Local => (self.host(SERVING)?, vec![self.pid(SERVING)]),
             Path::Hop => (self.host(ENTRY)?, vec![self.pid(ENTRY), self.pid(SERVING)]),
         };
-        let (body, share): (fn(&str, u64) -> String, u64) = match answer {
-            "stream" => (bodies::stream, 10),
-            _ => (bodies::short, 1),
+        let (body, count): (fn(&str, u64) -> String, u64) = match answer {
+            "paced" => (bodies::stream, u64::from(concurrency) * self.options.requests / 1000),
+            "stream" => (bodies::stream, self.options.requests / 10),
+            _ => (bodies::short, self.options.requests),
         };
         let request = |_| {
             let number = self.asked.fetch_add(1, Ordering::Relaxed);
             wire::post(host, "/v1/chat/completions", None, &body(&self.model, number))
         };
-        let count = (self.options.requests / share).max(u64::from(concurrency));
+        let count = count.max(u64::from(concurrency));
         // Connections, threads and caches are warm when it counts.
         drive(host, concurrency, count / 10, self.options.arm_within, &request).await;
         let meter = Meter::start(&pids)?;

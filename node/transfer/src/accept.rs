@@ -4,6 +4,8 @@ use crate::alpn::Alpn;
 use crate::stream::Stream;
 use crate::transfer::Inner;
 use crate::{blobs, blocks, hello, quic, serve, strangers, tls};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use protocol::id::NodeId;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, Endpoint, Incoming, VarInt};
@@ -112,7 +114,8 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
         _ => inner.limits.serve_streams_per_connection,
     };
     quic::welcome(&connection, most);
-    let mut streams = JoinSet::new();
+    // Answers share this task. So the tokens of one engine step wake it once, and leave in one packet.
+    let (mut streams, mut answers) = (JoinSet::new(), FuturesUnordered::new());
     loop {
         let (send, recv) = tokio::select! {
             biased;
@@ -121,18 +124,24 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
                 Err(e) => return tracing::debug!("connection from {peer:?} ended: {e}"),
             },
             Some(_) = streams.join_next() => continue,
+            Some(()) = answers.next() => continue,
         };
         if !inner.host.is_member(&peer) {
             return connection.close(CLOSE_STRANGER, b"not a member any more");
         }
         let (inner, mut stream) = (Arc::clone(&inner), Stream::from((send, recv)));
-        streams.spawn(async move {
+        let answer = async move {
             match alpn {
                 Alpn::Blocks => blocks::answer(&inner, peer, version, &mut stream).await,
                 Alpn::Kv => crate::calls::answer(&inner, &mut stream).await,
                 Alpn::Blobs => blobs::answer(&inner, peer, &mut stream).await,
                 _ => serve::answer(&inner, peer, version, &mut stream).await,
             }
-        });
+        };
+        if alpn == Alpn::Serve {
+            answers.push(answer);
+        } else {
+            streams.spawn(answer);
+        }
     }
 }

@@ -33,6 +33,7 @@ mod host;
 mod join;
 mod paths;
 mod quic;
+mod repoll;
 mod serve;
 mod sockets;
 mod strangers;

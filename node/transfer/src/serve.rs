@@ -12,6 +12,7 @@ pub(crate) mod sent;
 use crate::connections::Open;
 use crate::error::TransferError;
 use crate::frame::{self, Chunks, FrameError, FrameReader};
+use crate::repoll::repolled;
 use crate::stream::{Receiver, Sender, Stream};
 use crate::transfer::Inner;
 use protocol::id::NodeId;
@@ -56,7 +57,7 @@ pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, version: u16, strea
     let outcome = tokio::select! {
         biased;
         () = cancelled(recv) => Err(FrameError::Ended),
-        outcome = async { tokio::try_join!(serving, writing) } => outcome,
+        outcome = repolled(async { tokio::try_join!(biased; serving, writing) }) => outcome,
     };
     match outcome {
         Ok(_) => send.finish().await,

@@ -57,7 +57,7 @@ impl Path {
 /// Short requests at one concurrency.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Short {
-    /// `whole` (4 tokens out) or `stream` (64 tokens out).
+    /// `whole` (4 tokens out), `stream` (64 tokens out), or `paced` (the same, a token every 6 ms).
     pub answer: String,
     /// Where they went.
     pub path: Path,
@@ -174,7 +174,7 @@ impl FrontendReport {
         let _ = writeln!(
             text,
             "{} build, {} CPUs; idle nodes take {} (entry) and {} (serving) ms of CPU per second\n\n\
-             Short requests, about 25 tokens in; whole: 4 out, stream: 64 out. CPU time.\n\
+             Short requests, about 25 tokens in; whole: 4 out, stream: 64 out, paced: 64 out, 6 ms apart. CPU time.\n\
              answer path     c  requests fail  entry us  serving us  x echo  p50 ms  p99 ms     1/s  x other",
             self.profile, self.cpus, self.idle_ms_s.entry, self.idle_ms_s.serving,
         );
