@@ -2,15 +2,13 @@
 //! site's lossy topic. It decides nothing: the gossip machine says what to send and whom to admit.
 //!
 //! Transport: TCP under the swarm key (pnet), Noise, Yamux; behind it a list of allowed PeerIds.
-//! Direct frames go as request-response exchanges, one in flight per peer, so that they arrive in
+//! Direct frames go as exchanges, one in flight per peer, so that they arrive in
 //! order and a slow peer holds back its own queue only.
 
 use crate::fault::Fault;
-use crate::rim::codec::DirectCodec;
 use futures::StreamExt;
 use libp2p::gossipsub::{self, IdentTopic, MessageAuthenticity};
 use libp2p::multiaddr::Protocol;
-use libp2p::request_response::{self, OutboundRequestId, ProtocolSupport};
 use libp2p::swarm::{ConnectionId, NetworkBehaviour, SwarmEvent, dial_opts::DialOpts};
 use libp2p::{Multiaddr, PeerId, Swarm, Transport, allow_block_list, connection_limits, identity};
 use protocol::event::Contact;
@@ -25,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use wiring::Connections;
 
-mod codec;
+mod direct;
 
 /// Orders to the rim that may wait; more are dropped and repaired by gossip.
 pub(crate) const COMMANDS_MAX: usize = 4096;
@@ -81,7 +79,7 @@ struct Behaviour {
     allowed: allow_block_list::Behaviour<allow_block_list::AllowedPeers>,
     limits: connection_limits::Behaviour,
     topic: gossipsub::Behaviour,
-    direct: request_response::Behaviour<DirectCodec>,
+    direct: direct::Behaviour,
 }
 
 /// A member as the rim sees it.
@@ -92,7 +90,9 @@ struct Peer {
     /// Frames that wait, with their encoded lengths.
     queue: VecDeque<(Direct, usize)>,
     queued_bytes: usize,
-    in_flight: Option<OutboundRequestId>,
+    /// The connection of each exchange that is not over, and that of the last one.
+    in_flight: Vec<ConnectionId>,
+    last: Option<ConnectionId>,
     next_dial: Option<Instant>,
     pause: Duration,
 }
@@ -116,16 +116,18 @@ struct Rim {
     me: NodeId,
 }
 
+/// What precedes an Ed25519 key in a PeerId. The library's conversions check the key each time, which
+/// costs more than the rest of an exchange.
+const PEER_ID: [u8; 6] = [0, 36, 8, 1, 18, 32];
+
 /// PeerId of a node.
 pub(crate) fn peer_id(node: &NodeId) -> Option<PeerId> {
-    let key = identity::ed25519::PublicKey::try_from_bytes(&node.0).ok()?;
-    Some(identity::PublicKey::from(key).to_peer_id())
+    PeerId::from_bytes(&[&PEER_ID[..], &node.0].concat()).ok()
 }
 
 /// Node behind a PeerId; `None` for other key types.
 fn node_id(peer: &PeerId) -> Option<NodeId> {
-    let key = identity::PublicKey::try_decode_protobuf(peer.as_ref().digest()).ok()?;
-    key.try_into_ed25519().ok().map(|key| NodeId(key.to_bytes()))
+    peer.to_bytes().strip_prefix(&PEER_ID)?.try_into().ok().map(NodeId)
 }
 
 fn multiaddr(addr: SocketAddr) -> Multiaddr {
@@ -155,12 +157,7 @@ fn behaviour() -> Result<Behaviour, Fault> {
                 .with_max_established_per_peer(Some(4)),
         ),
         topic: gossipsub::Behaviour::new(authenticity, config).map_err(internal)?,
-        direct: request_response::Behaviour::new(
-            [(codec::PROTOCOL, ProtocolSupport::Full)],
-            request_response::Config::default()
-                .with_request_timeout(Duration::from_secs(10))
-                .with_max_concurrent_streams(1024),
-        ),
+        direct: direct::Behaviour::default(),
     })
 }
 
@@ -284,11 +281,14 @@ impl Rim {
         }
     }
 
-    /// Reaches every process with this identity: consecutive requests take its connections in turn.
+    /// Reaches every process with this identity.
     fn send_on_all(&mut self, to: &NodeId, frame: &Direct) {
-        let (Some(peer), Some(id)) = (self.peers.get(to), peer_id(to)) else { return };
-        for _ in 0..peer.connections.count() {
-            self.swarm.behaviour_mut().direct.send_request(&id, vec![frame.clone()]);
+        let (Some(peer), Some(id)) = (self.peers.get_mut(to), peer_id(to)) else { return };
+        for connection in
+            peer.connections.all().take(PEER_QUEUE_MAX.saturating_sub(peer.in_flight.len()))
+        {
+            peer.in_flight.push(*connection);
+            self.swarm.behaviour_mut().direct.send(id, *connection, vec![frame.clone()]);
         }
     }
 
@@ -314,10 +314,12 @@ impl Rim {
 
     /// Sends what waits for a peer, if nothing is in flight to it.
     fn pump(&mut self, to: NodeId) {
-        let (Some(peer), Some(id)) = (self.peers.get_mut(&to), peer_id(&to)) else { return };
-        if peer.in_flight.is_some() || peer.queue.is_empty() {
-            return;
-        }
+        let waits = |peer: &&mut Peer| peer.in_flight.is_empty() && !peer.queue.is_empty();
+        let Some(peer) = self.peers.get_mut(&to).filter(waits) else { return };
+        // Connections take turns: one of them may be dead, or lead to another process.
+        let next = peer.connections.all().find(|it| Some(**it) > peer.last);
+        let next = next.or(peer.connections.all().next()).copied();
+        let Some((connection, id)) = next.zip(peer_id(&to)) else { return };
         let mut room = BYTES_PER_EXCHANGE;
         let fits = |(_, bytes): &&(Direct, usize)| {
             let fits = *bytes <= room;
@@ -334,7 +336,8 @@ impl Rim {
                 frames.push(frame);
             }
         }
-        peer.in_flight = Some(self.swarm.behaviour_mut().direct.send_request(&id, frames));
+        (peer.in_flight, peer.last) = (vec![connection], Some(connection));
+        self.swarm.behaviour_mut().direct.send(id, connection, frames);
     }
 
     fn follow_hints(&mut self, now: Instant) {
@@ -392,11 +395,12 @@ impl Rim {
                 let Some(node) = node_id(&peer_id) else { return Vec::new() };
                 let Some(peer) = self.peers.get_mut(&node) else { return Vec::new() };
                 peer.connections.closed(&connection_id);
+                peer.in_flight.retain(|it| *it != connection_id);
                 if num_established > 0 {
+                    self.pump(node);
                     return Vec::new();
                 }
                 peer.clear_queue();
-                peer.in_flight = None;
                 vec![Happened::Disconnected(node)]
             }
             SwarmEvent::Behaviour(BehaviourEvent::Topic(gossipsub::Event::Message {
@@ -421,41 +425,23 @@ impl Rim {
         }
     }
 
-    fn exchange(&mut self, event: request_response::Event<Vec<Direct>, ()>) -> Vec<Happened> {
-        use request_response::{Event, Message};
+    fn exchange(
+        &mut self,
+        (peer, connection, event): (PeerId, ConnectionId, direct::Event),
+    ) -> Vec<Happened> {
+        let known = node_id(&peer).and_then(|node| Some((node, self.peers.get_mut(&node)?)));
+        let Some((node, peer)) = known else { return Vec::new() };
         match event {
-            Event::Message {
-                peer,
-                connection_id,
-                message: Message::Request { request, channel, .. },
-            } => {
-                let _ = self.swarm.behaviour_mut().direct.send_response(channel, ());
-                let Some(from) = node_id(&peer) else { return Vec::new() };
-                if let Some(peer) = self.peers.get_mut(&from) {
-                    request.iter().for_each(|frame| peer.connections.heard(&connection_id, frame));
-                }
-                request.into_iter().map(|frame| Happened::Direct(from, frame)).collect()
+            direct::Event::Received(frames) => {
+                frames.iter().for_each(|frame| peer.connections.heard(&connection, frame));
+                frames.into_iter().map(|frame| Happened::Direct(node, frame)).collect()
             }
-            Event::Message { peer, message: Message::Response { request_id, .. }, .. } => {
-                self.landed(&peer, request_id);
+            direct::Event::Sent => {
+                let sent = peer.in_flight.iter().position(|it| *it == connection);
+                sent.map(|at| peer.in_flight.remove(at));
+                self.pump(node);
                 Vec::new()
             }
-            Event::OutboundFailure { peer, request_id, error, .. } => {
-                tracing::debug!(%peer, %error, "frames were not delivered; gossip will recover");
-                self.landed(&peer, request_id);
-                Vec::new()
-            }
-            Event::InboundFailure { .. } | Event::ResponseSent { .. } => Vec::new(),
-        }
-    }
-
-    fn landed(&mut self, peer: &PeerId, request: OutboundRequestId) {
-        let Some(node) = node_id(peer) else { return };
-        if let Some(peer) = self.peers.get_mut(&node)
-            && peer.in_flight == Some(request)
-        {
-            peer.in_flight = None;
-            self.pump(node);
         }
     }
 }

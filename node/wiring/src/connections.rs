@@ -29,6 +29,11 @@ impl<C: Ord> Connections<C> {
         self.open.len()
     }
 
+    /// Those that are, in order.
+    pub fn all(&self) -> impl Iterator<Item = &C> {
+        self.open.keys()
+    }
+
     /// A connection is made.
     pub fn opened(&mut self, connection: C) {
         self.open.insert(connection, None);
