@@ -1,12 +1,11 @@
 //! The node's audit log: pins, priorities, purges, what left the cache and why, and admin calls.
 //! It names tenants, sessions and API keys, and holds no text and no token of a prompt.
 
-mod chain;
-pub(crate) mod commands;
+pub(crate) mod chain;
 mod files;
 
 use crate::clock::Clock;
-use crate::fault::Fault;
+use crate::error::CliError;
 use crate::node::Node;
 use protocol::prompt::{Prompt, RangeClaim};
 use serde_json::{Value, json};
@@ -112,11 +111,11 @@ impl Audit {
         data_dir: &Path,
         records: Arc<Records>,
         keep_days: u32,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, CliError> {
         let (dir, keep) =
             (data_dir.join("audit"), Duration::from_secs(u64::from(keep_days) * 86_400));
         let unusable = |error| {
-            Fault::new(
+            CliError::new(
                 format!("cannot use {}: {error}", dir.display()),
                 "check the folder and its disk",
             )
@@ -177,7 +176,7 @@ impl Node {
     /// Notes the blocks that have left since the last time, and the pins that found no budget.
     pub(crate) async fn audit_removals(&self) {
         let (mut totals, stores) =
-            (BTreeMap::<String, u64>::new(), crate::status::store_stats(self).await);
+            (BTreeMap::<String, u64>::new(), crate::admin::status::store_stats(self).await);
         let tiers = || stores.iter().flat_map(|stats| &stats.tiers);
         for tier in tiers() {
             let counts = kvstore::Removal::ALL
@@ -186,7 +185,7 @@ impl Node {
                 .chain([("pin_refused", tier.pins_refused)]);
             for (why, count) in counts {
                 *totals
-                    .entry(format!("{}_{why}", crate::metrics::tier_name(tier.tier)))
+                    .entry(format!("{}_{why}", crate::admin::metrics::tier_name(tier.tier)))
                     .or_default() += count;
             }
         }

@@ -1,8 +1,8 @@
 //! `bench agents`: fresh nodes per arm, agents over HTTP, one report. `bench store`: the NVMe tier
 //! beside others. `bench frontend`: what a request costs a node.
 
-use crate::cli::{BenchAgents, BenchFrontend, BenchStore};
-use crate::fault::Fault;
+use crate::cli::args::{BenchAgents, BenchFrontend, BenchStore};
+use crate::error::CliError;
 use crate::print::print;
 use load::bench::{BenchOptions, bench_agents};
 use load::frontend::{FrontendOptions, bench_frontend};
@@ -10,23 +10,23 @@ use serde::Serialize;
 use std::path::PathBuf;
 
 /// This program, to be started as a node.
-fn binary() -> Result<PathBuf, Fault> {
+fn binary() -> Result<PathBuf, CliError> {
     std::env::current_exe()
-        .map_err(|error| Fault::new(error, "the path of this program cannot be found"))
+        .map_err(|error| CliError::new(error, "the path of this program cannot be found"))
 }
 
 /// Prints a report as its `table`, or as JSON.
-fn tell(report: &impl Serialize, table: String, json: bool) -> Result<(), Fault> {
+fn tell(report: &impl Serialize, table: String, json: bool) -> Result<(), CliError> {
     print(match json {
         false => table,
         true => serde_json::to_string_pretty(report)
-            .map_err(|error| Fault::new(error, "this is a bug; please report it"))?,
+            .map_err(|error| CliError::new(error, "this is a bug; please report it"))?,
     });
     Ok(())
 }
 
 /// Measures the frontend and prints the report.
-pub(crate) async fn frontend(args: &BenchFrontend) -> Result<(), Fault> {
+pub(crate) async fn frontend(args: &BenchFrontend) -> Result<(), CliError> {
     let profile = if cfg!(debug_assertions) { "development" } else { "release" };
     let mut options = FrontendOptions::new(binary()?, profile);
     if args.quick {
@@ -41,12 +41,12 @@ pub(crate) async fn frontend(args: &BenchFrontend) -> Result<(), Fault> {
     options.abandoned = args.abandoned.unwrap_or(options.abandoned);
     let report = bench_frontend(&options, |text| eprintln!("{text}"))
         .await
-        .map_err(|error| Fault::new(error, "see the nodes' logs for details"))?;
+        .map_err(|error| CliError::new(error, "see the nodes' logs for details"))?;
     tell(&report, report.table(), args.json)
 }
 
 /// Runs the arms and prints the report.
-pub(crate) async fn agents(args: &BenchAgents) -> Result<(), Fault> {
+pub(crate) async fn agents(args: &BenchAgents) -> Result<(), CliError> {
     for policy in &args.policy {
         crate::config::Spec::parse(policy)?;
     }
@@ -61,19 +61,19 @@ pub(crate) async fn agents(args: &BenchAgents) -> Result<(), Fault> {
     };
     let report = bench_agents(&options, |text| eprintln!("{text}"))
         .await
-        .map_err(|error| Fault::new(error, "see the nodes' logs for details"))?;
+        .map_err(|error| CliError::new(error, "see the nodes' logs for details"))?;
     tell(&report, report.table(), args.json)
 }
 
 /// Measures the NVMe tier and prints the report.
-pub(crate) async fn store(args: BenchStore) -> Result<(), Fault> {
+pub(crate) async fn store(args: BenchStore) -> Result<(), CliError> {
     let sizes: Option<Vec<u64>> = args
         .kib
         .iter()
         .map(|kib| kib.checked_mul(1024).filter(|b| *b > 0 && *b <= 1 << 30))
         .collect();
     let sizes = sizes.ok_or_else(|| {
-        Fault::usage("--kib takes sizes from 1 KiB to 1 GiB", "for example --kib 64,1024,4096")
+        CliError::usage("--kib takes sizes from 1 KiB to 1 GiB", "for example --kib 64,1024,4096")
     })?;
     let bench = tiers::bench::StoreBench {
         dir: args.dir.join(format!("dynamo-bench-store-{}", std::process::id())),
@@ -84,7 +84,7 @@ pub(crate) async fn store(args: BenchStore) -> Result<(), Fault> {
         records: args.records,
     };
     if !args.dir.is_dir() {
-        return Err(Fault::usage(
+        return Err(CliError::usage(
             format!("{} is not a folder", args.dir.display()),
             "choose a folder on a disk with free space, for example --dir /var/tmp",
         ));
@@ -94,14 +94,14 @@ pub(crate) async fn store(args: BenchStore) -> Result<(), Fault> {
         tiers::bench::bench_store(&bench, |text| eprintln!("{text}"))
     });
     let outcome = tokio::select! {
-        outcome = run => outcome.map_err(|error| Fault::new(error, "please report it"))?,
+        outcome = run => outcome.map_err(|error| CliError::new(error, "please report it"))?,
         () = load::fleet::interrupted() => {
             let _ = std::fs::remove_dir_all(&made);
-            return Err(Fault::new("stopped by a signal", "the benchmark's files were removed"));
+            return Err(CliError::new("stopped by a signal", "the benchmark's files were removed"));
         }
     };
     let report = outcome.map_err(|error| {
-        Fault::new(
+        CliError::new(
             format!("{}: {error}", args.dir.display()),
             "choose a folder on a disk with free space, for example --dir /var/tmp",
         )

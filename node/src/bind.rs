@@ -1,6 +1,6 @@
 //! Why a listener cannot be bound, and what to do about it.
 
-use crate::fault::Fault;
+use crate::error::CliError;
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 use transfer::TransferError;
@@ -16,7 +16,7 @@ pub(crate) enum Listener {
 
 /// Turns a bind error into cause and remedy. The exit code is 1, so that a supervisor tries again:
 /// a port may be freed, and an interface may come up late.
-pub(crate) fn fault(listener: Listener, address: SocketAddr, error: &Error) -> Fault {
+pub(crate) fn fault(listener: Listener, address: SocketAddr, error: &Error) -> CliError {
     let (name, setting) = match listener {
         Listener::Http => ("HTTP", "--http (http.listen)"),
         Listener::Admin => ("admin", "--admin (http.admin_listen)"),
@@ -50,18 +50,18 @@ pub(crate) fn fault(listener: Listener, address: SocketAddr, error: &Error) -> F
         ),
         _ => (error.to_string(), format!("choose another address with {setting}")),
     };
-    Fault::new(format!("cannot listen on {address} ({name}): {cause}"), help)
+    CliError::new(format!("cannot listen on {address} ({name}): {cause}"), help)
 }
 
 /// [`fault`] for the sockets of the transfer agent.
-pub(crate) fn transfer_fault(error: TransferError) -> Fault {
+pub(crate) fn transfer_fault(error: TransferError) -> CliError {
     let in_use = ErrorKind::AddrInUse.into();
     match error {
         TransferError::InUse(address) => fault(Listener::ClusterUdp, address, &in_use),
         TransferError::TcpInUse(address) => fault(Listener::ClusterTcp, address, &in_use),
         TransferError::Bind(address, error) => fault(Listener::ClusterUdp, address, &error),
         TransferError::TcpBind(address, error) => fault(Listener::ClusterTcp, address, &error),
-        other => Fault::new(other, "check --listen (cluster.listen)"),
+        other => CliError::new(other, "check --listen (cluster.listen)"),
     }
 }
 

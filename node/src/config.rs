@@ -16,8 +16,8 @@ pub(crate) use nvme::{NvmeSettings, NvmeSize};
 pub(crate) use placement::{PlacementConfig, Spec};
 
 use crate::address::{CLUSTER_PORT, HTTP_PORT};
-use crate::cli::NodeArgs;
-use crate::fault::Fault;
+use crate::cli::args::NodeArgs;
+use crate::error::CliError;
 use crate::files::{expand, expand_model, lookalike_hint, read_text};
 use crate::http::access::{HostPattern, OriginPattern};
 use serde::Deserialize;
@@ -245,7 +245,7 @@ fn default_data_dir() -> PathBuf {
 
 /// Parses a configuration file's text; errors name the key, and for an unknown key the nearest
 /// known one.
-pub(crate) fn parse(text: &str, file: &Path) -> Result<Config, Fault> {
+pub(crate) fn parse(text: &str, file: &Path) -> Result<Config, CliError> {
     toml::from_str(text).map_err(|error| {
         let mut message = error.message().to_owned();
         let place = error.span().map_or(String::new(), |span| {
@@ -259,7 +259,7 @@ pub(crate) fn parse(text: &str, file: &Path) -> Result<Config, Fault> {
             || "`dynamo-node config` prints every key, its unit and its default".to_owned(),
             |key| format!("did you mean `{key}`? `dynamo-node config` prints every key"),
         );
-        Fault::usage(format!("{}{place}: {message}", file.display()), help)
+        CliError::usage(format!("{}{place}: {message}", file.display()), help)
     })
 }
 
@@ -279,12 +279,12 @@ fn nearest_key(message: &str) -> Option<String> {
 
 impl Config {
     /// File, then variables and flags (clap has merged those two), then checks.
-    pub(crate) fn load(args: &NodeArgs) -> Result<Self, Fault> {
+    pub(crate) fn load(args: &NodeArgs) -> Result<Self, CliError> {
         let mut config = match &args.config {
             None => Self::default(),
             Some(file) => {
                 let text = read_text(file).map_err(|error| {
-                    Fault::usage(
+                    CliError::usage(
                         format!("cannot read the configuration file {}: {error}", file.display()),
                         "check the path given with --config",
                     )

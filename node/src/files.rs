@@ -1,6 +1,6 @@
 //! Files that the user names: their paths, their encodings and the secrets in them.
 
-use crate::fault::Fault;
+use crate::error::CliError;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -143,9 +143,9 @@ pub(crate) fn read_secret(path: &Path) -> io::Result<Zeroizing<String>> {
 }
 
 /// Writes a secret as one line into a file of mode 0600. Without `replace` the file must not exist.
-pub(crate) fn write_secret(path: &Path, secret: &str, replace: bool) -> Result<(), Fault> {
+pub(crate) fn write_secret(path: &Path, secret: &str, replace: bool) -> Result<(), CliError> {
     let fault = |error: std::io::Error| {
-        Fault::new(
+        CliError::new(
             format!("cannot write {}: {error}", path.display()),
             "choose a new file name in a writable folder",
         )

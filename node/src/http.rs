@@ -1,14 +1,16 @@
 //! The HTTP listeners: the API for everybody, metrics, and the admin verbs.
 
 pub(crate) mod access;
+mod keys;
+pub(crate) mod reread;
 mod serving;
 mod tls;
 
 use crate::bind::Listener;
 use crate::config::HttpConfig;
 use crate::drain::Drain;
-use crate::fault::Fault;
-use crate::keys::KeyFile;
+use crate::error::CliError;
+use crate::http::keys::KeyFile;
 use crate::node::Node;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Version, header};
@@ -34,7 +36,7 @@ const BACKLOG: u32 = 4096;
 /// megabytes a slow reader's progress does not show for minutes, and it looks like one that is gone.
 const SEND_BUFFER: u32 = 128 << 10;
 
-fn bind(listener: Listener, addr: SocketAddr) -> Result<TcpListener, Fault> {
+fn bind(listener: Listener, addr: SocketAddr) -> Result<TcpListener, CliError> {
     let listen = || {
         let socket = match addr.is_ipv4() {
             true => TcpSocket::new_v4()?,
@@ -60,7 +62,7 @@ pub(crate) struct Listeners {
 impl Listeners {
     /// Binds what the configuration names and reads API keys and certificate, so that a port in use or a wrong
     /// file is told before anything starts.
-    pub(crate) fn bind(config: &HttpConfig) -> Result<Self, Fault> {
+    pub(crate) fn bind(config: &HttpConfig) -> Result<Self, CliError> {
         let keys = config.keys.as_deref().map(KeyFile::open).transpose()?;
         let tls = match (&config.tls_cert, &config.tls_key) {
             (Some(chain), Some(key)) => {
@@ -87,10 +89,10 @@ impl Listeners {
     }
 
     /// Address of the main listener.
-    pub(crate) fn local(&self) -> Result<SocketAddr, Fault> {
+    pub(crate) fn local(&self) -> Result<SocketAddr, CliError> {
         self.main
             .local_addr()
-            .map_err(|e| Fault::new(e, "cannot get the HTTP listener's address; try again"))
+            .map_err(|e| CliError::new(e, "cannot get the HTTP listener's address; try again"))
     }
 
     /// Answers every request with 503 until the result is dropped.
@@ -124,7 +126,7 @@ impl Listeners {
 
     /// Serves until the node stops.
     pub(crate) fn serve(self, node: &Arc<Node>) {
-        let cluster = Arc::new(crate::cluster::View(node.clone()));
+        let cluster = Arc::new(crate::requests::view::View(node.clone()));
         let limits = frontend::Limits {
             body_bytes: node.config.http.max_body_mib as usize * (1 << 20),
             body_silence: Duration::from_secs(node.config.http.idle_s),
@@ -134,7 +136,7 @@ impl Listeners {
         };
         let open = Router::new().route("/metrics", get(metrics)).with_state(node.clone());
         // What a node does is nobody's business who needs a key to use it, nor its tenants'.
-        let guard = axum::middleware::from_fn_with_state(node.clone(), crate::admin::guard);
+        let guard = axum::middleware::from_fn_with_state(node.clone(), crate::admin::routes::guard);
         let guarded = open.clone().route_layer(guard);
         let metrics = if self.keys.is_some() { guarded.clone() } else { open };
         let keys = match self.keys {
@@ -152,7 +154,7 @@ impl Listeners {
             node.tasks.spawn(certificate.watch(node.stop.clone()));
             acceptor
         });
-        let admin = crate::admin::router(node.clone());
+        let admin = crate::admin::routes::router(node.clone());
         match self.admin {
             Some(listener) => {
                 spawn(node, self.main, api, tls, node.drain.clone());
@@ -178,13 +180,13 @@ fn spawn(
 
 /// A process with the same HTTP stack and nothing behind it, on a free loopback port: takes bodies and
 /// answers with about as many bytes as a short answer has. Runs until it is killed.
-pub(crate) async fn echo() -> Result<(), Fault> {
+pub(crate) async fn echo() -> Result<(), CliError> {
     const ANSWER: [u8; 512] = [b'x'; 512];
     const BODY_MAX: usize = 32 << 20;
     let listener = bind(Listener::Http, SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let address = listener
         .local_addr()
-        .map_err(|e| Fault::new(e, "cannot get the listener's address; try again"))?;
+        .map_err(|e| CliError::new(e, "cannot get the listener's address; try again"))?;
     let take = async |body: axum::body::Body| match axum::body::to_bytes(body, BODY_MAX).await {
         Ok(_) => ANSWER.into_response(),
         Err(_) => StatusCode::PAYLOAD_TOO_LARGE.into_response(),
@@ -230,7 +232,7 @@ fn error(request: &Request, status: StatusCode, kind: &str, message: &str) -> Re
 
 async fn metrics(State(node): State<Arc<Node>>) -> impl IntoResponse {
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([("content-type", kind)], crate::metrics::render(&node).await)
+    ([("content-type", kind)], crate::admin::metrics::render(&node).await)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! What this process may use, which in a container or a service is less than the machine has.
 
-use crate::fault::Fault;
+use crate::error::CliError;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::path::Path;
 
@@ -41,10 +41,10 @@ impl Memory {
     ///
     /// # Errors
     /// The pools exceed the machine's memory, or the KV pool alone exceeds the cgroup's limit.
-    pub(crate) fn fit_dram(&self, wanted: &Wanted) -> Result<u64, Fault> {
+    pub(crate) fn fit_dram(&self, wanted: &Wanted) -> Result<u64, CliError> {
         let pools = wanted.kv_pool.saturating_add(wanted.dram);
         if pools > self.machine {
-            return Err(Fault::new(
+            return Err(CliError::new(
                 format!(
                     "the pools need {} MiB, this machine has {} MiB",
                     pools >> 20,
@@ -56,7 +56,7 @@ impl Memory {
         let limit = format!("the cgroup limits this process to {} MiB", self.cgroup >> 20);
         let raise = "raise the memory limit of the container or service";
         if wanted.kv_pool > self.cgroup {
-            return Err(Fault::new(
+            return Err(CliError::new(
                 format!("the KV pool needs {} MiB, but {limit}", wanted.kv_pool >> 20),
                 format!("make engine.kv_tokens smaller, or {raise}"),
             ));

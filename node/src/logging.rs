@@ -1,7 +1,7 @@
 //! Logs go to stderr, as text or JSON. Prompts, tokens, salts and keys are never logged.
 
 use crate::config::LogConfig;
-use crate::fault::Fault;
+use crate::error::CliError;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
@@ -47,9 +47,9 @@ fn filter(text: &str) -> Result<EnvFilter, String> {
 }
 
 /// Starts logging for this process.
-pub(crate) fn start(config: &LogConfig) -> Result<(), Fault> {
+pub(crate) fn start(config: &LogConfig) -> Result<(), CliError> {
     let filter = filter(&config.level).map_err(|error| {
-        Fault::usage(
+        CliError::usage(
             format!("log.level {:?} is not a filter: {error}", config.level),
             "use a level (error, warn, info, debug, trace) or info,gossip=debug",
         )

@@ -11,46 +11,32 @@ mod admin;
 mod audit;
 mod bench;
 mod bind;
+mod blocks;
 mod catalog;
 mod cli;
-mod client;
 mod clock;
 mod cluster;
 mod config;
 mod drain;
 mod engines;
-mod explain;
-mod fault;
+mod error;
 mod files;
-mod host;
 mod http;
-mod keys;
-mod kv;
 mod limits;
 mod logging;
-mod manual;
-mod membership;
-mod metrics;
-mod models;
 mod node;
 mod print;
 mod python;
-mod queue;
 mod replay;
-mod reread;
+mod requests;
 mod retention;
-mod rim;
-mod run;
-mod serve;
 mod sim;
 mod startup;
-mod state;
-mod status;
-mod switchboard;
 mod usage;
 
-use cli::{BenchCommand, Cli, Command, RouteCommand};
-use fault::Fault;
+use cli::args::{BenchCommand, Cli, Command, RouteCommand};
+use cli::{client, manual};
+use error::CliError;
 use std::process::ExitCode;
 
 /// A request makes and drops some hundred small values on several threads, and a long session buffers
@@ -63,7 +49,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let cli = match Cli::read() {
         Ok(cli) => cli,
-        Err(error) => match cli::fault(&error) {
+        Err(error) => match cli::args::fault(&error) {
             Some(fault) => return fail(&fault),
             None => error.exit(), // help or version was asked for
         },
@@ -76,7 +62,7 @@ fn main() -> ExitCode {
             runtime.shutdown_timeout(std::time::Duration::from_secs(1));
             outcome
         }
-        Err(error) => Err(Fault::new(error, "raise the limit on threads for this process")),
+        Err(error) => Err(CliError::new(error, "raise the limit on threads for this process")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -86,7 +72,7 @@ fn main() -> ExitCode {
 }
 
 /// Replaces this process by a new one with the same arguments; comes back only when that fails.
-fn begin_again(fault: Fault) -> Fault {
+fn begin_again(fault: CliError) -> CliError {
     use std::os::unix::process::CommandExt;
     eprintln!("restarting: {}", fault.message());
     let Ok(program) = std::env::current_exe() else { return fault };
@@ -95,12 +81,12 @@ fn begin_again(fault: Fault) -> Fault {
     fault
 }
 
-fn fail(fault: &Fault) -> ExitCode {
+fn fail(fault: &CliError) -> ExitCode {
     eprintln!("{fault}");
     ExitCode::from(fault.code())
 }
 
-async fn run(command: Command) -> Result<(), Fault> {
+async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Start(args) => startup::start(&args).await,
         Command::Join(args) => startup::join(&args).await,
@@ -112,9 +98,9 @@ async fn run(command: Command) -> Result<(), Fault> {
         Command::Route { command: RouteCommand::Explain { request, client, json } } => {
             client::explain(&client, &request, json).await
         }
-        Command::Blocks { command } => kv::commands::run(command).await,
-        Command::Audit { command } => audit::commands::run(command).await,
-        Command::Usage(args) => usage::report::run(args).await,
+        Command::Blocks { command } => cli::blocks::run(command).await,
+        Command::Audit { command } => cli::audit::run(command).await,
+        Command::Usage(args) => admin::usage::run(args).await,
         Command::Bench { command: BenchCommand::Retention(args) } => retention::run(&args),
         Command::WhyMiss(args) => client::why_miss(args).await,
         Command::Bench { command: BenchCommand::Agents(args) } => bench::agents(&args).await,
@@ -122,7 +108,7 @@ async fn run(command: Command) -> Result<(), Fault> {
         Command::Bench { command: BenchCommand::Store(args) } => bench::store(args).await,
         Command::Bench { command: BenchCommand::Frontend(args) } => bench::frontend(&args).await,
         Command::Bench { command: BenchCommand::Echo } => http::echo().await,
-        Command::Pull { model } => models::pull(model).await,
+        Command::Pull { model } => engines::models::pull(model).await,
         Command::Config => manual::config(),
         Command::Completions { shell } => manual::completions(shell),
         Command::Man { dir } => manual::man_pages(&dir),

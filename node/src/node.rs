@@ -1,13 +1,13 @@
 //! A running node: what its tasks, listeners and actors share.
 
+use crate::actors::dispatch::Dispatcher;
 use crate::catalog::{Catalog, Offer};
 use crate::clock::Clock;
+use crate::cluster::membership::{KnownMember, Membership, Roster};
 use crate::config::Config;
 use crate::drain::Drain;
-use crate::engines::Engines;
-use crate::fault::Fault;
-use crate::membership::{KnownMember, Membership, Roster};
-use crate::switchboard::Switchboard;
+use crate::engines::table::Engines;
+use crate::error::CliError;
 use frontend::ServedModel;
 use protocol::block::StorageId;
 use protocol::card::BlobDigest;
@@ -46,7 +46,7 @@ pub(crate) struct Node {
     pub(crate) clock: Clock,
     pub(crate) id: NodeId,
     pub(crate) incarnation: Incarnation,
-    pub(crate) board: Arc<Switchboard>,
+    pub(crate) board: Arc<Dispatcher>,
     pub(crate) roster: Roster,
     /// What requests are placed by.
     pub(crate) requests: Arc<Context>,
@@ -71,7 +71,7 @@ pub(crate) struct Node {
     pub(crate) tasks: TaskTracker,
     pub(crate) records: Arc<Records>,
     /// The cluster's replicated records.
-    pub(crate) state: crate::state::StateHandle,
+    pub(crate) state: crate::actors::records::StateHandle,
     pub(crate) membership: RwLock<Membership>,
     pub(crate) contact: RwLock<Contact>,
     pub(crate) views: RwLock<BTreeMap<NodeId, MemberView>>,
@@ -83,15 +83,15 @@ pub(crate) struct Node {
     pub(crate) transfer: Arc<transfer::Transfer>,
     pub(crate) admin_key: Zeroizing<String>,
     pub(crate) drain: Drain,
-    pub(crate) purges: crate::kv::purges::Purges,
-    pub(crate) bucket: Option<crate::kv::bucket::Bucket>,
+    pub(crate) purges: crate::blocks::purges::Purges,
+    pub(crate) bucket: Option<crate::blocks::bucket::Bucket>,
     pub(crate) audit: crate::audit::Audit,
-    pub(crate) usage: crate::usage::Book,
+    pub(crate) usage: crate::usage::UsageLedger,
     /// Bytes lent to peers that read them now.
     pub(crate) owed: Arc<AtomicU64>,
-    pub(crate) tally: crate::metrics::Tally,
+    pub(crate) tally: crate::admin::metrics::Tally,
     /// Why the node stops, when something went wrong.
-    pub(crate) fault: Mutex<Option<Fault>>,
+    pub(crate) fault: Mutex<Option<CliError>>,
 }
 
 fn read<T>(lock: &RwLock<T>) -> std::sync::RwLockReadGuard<'_, T> {
@@ -223,7 +223,7 @@ impl Node {
 
     /// Tells gossip what the next heartbeat says, after the block manager has handled all before.
     pub(crate) async fn report(&self) {
-        let blocks = crate::status::blocks(self).await;
+        let blocks = crate::admin::status::blocks(self).await;
         self.board.send(Input::Gossip(gossip::In::Report {
             engines: self.engine_reports().collect(),
             owed_bytes: self.owed.load(Ordering::Relaxed),
@@ -278,10 +278,10 @@ impl Node {
         hours: u64,
         uses: u32,
         issuer: bool,
-    ) -> Result<Zeroizing<String>, Fault> {
+    ) -> Result<Zeroizing<String>, CliError> {
         let membership = self.membership();
         let issuing = membership.issuing().ok_or_else(|| {
-            Fault::new("this member has no issuing key", "ask a member labelled `issuer`")
+            CliError::new("this member has no issuing key", "ask a member labelled `issuer`")
         })?;
         let fields = TokenFields {
             cluster: membership.cluster(),
@@ -320,7 +320,7 @@ impl Node {
     }
 
     /// Stops because something is wrong.
-    pub(crate) fn fail(&self, fault: Fault) {
+    pub(crate) fn fail(&self, fault: CliError) {
         self.fault.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(fault);
         self.stop.cancel();
     }

@@ -2,7 +2,7 @@
 //! line of JSON at a time. Whenever it gives no usable answer in time, the built-in policy decides.
 
 use crate::config::{PlacementConfig, Spec};
-use crate::fault::Fault;
+use crate::error::CliError;
 use protocol::id::Target;
 use protocol::time::Span;
 use router::external::{Outcome, Question};
@@ -149,18 +149,18 @@ impl Policy {
     pub(crate) async fn start(
         config: &PlacementConfig,
         folder: &Path,
-    ) -> Result<Option<Self>, Fault> {
+    ) -> Result<Option<Self>, CliError> {
         let Some(class) = Spec::parse(&config.policy)?.python else { return Ok(None) };
         let path =
             engine::python::install(folder, std::env::var_os("PYTHONPATH")).map_err(|error| {
-                Fault::new(
+                CliError::new(
                     format!("cannot write to {}: {error}", folder.display()),
                     "check the folder and its disk",
                 )
             })?;
         let launch = Launch { python: config.python.clone(), class: class.to_owned(), path };
         let child = launch.start().await.map_err(|why| {
-            Fault::usage(
+            CliError::usage(
                 format!("the policy {class} does not start: {why}"),
                 "name it as python:module.Class, put its module into the current folder or PYTHONPATH, \
                  and set placement.python to Python 3.10 or later",

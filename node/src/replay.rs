@@ -1,8 +1,8 @@
 //! `bench replay`: its options, and the runs that they mean.
 
-use crate::cli::path;
+use crate::cli::args::path;
 use crate::config::{PlacementConfig, Spec};
-use crate::fault::Fault;
+use crate::error::CliError;
 use crate::print::print;
 use crate::python;
 use crate::sim::{read_scenario, read_trace, unfit, warn_of_omissions};
@@ -97,12 +97,12 @@ impl External for Blocking {
     }
 }
 
-pub(crate) async fn run(args: Replay) -> Result<(), Fault> {
+pub(crate) async fn run(args: Replay) -> Result<(), CliError> {
     crate::logging::start(&crate::config::LogConfig::default())?;
     let trace = args.trace.as_deref().map(read_trace).transpose()?.map(Trace::trimmed);
     let loads = args.loads(trace.as_ref())?;
     let unwritable = |file: &Path, error| {
-        Fault::usage(format!("cannot write {}: {error}", file.display()), "check --html")
+        CliError::usage(format!("cannot write {}: {error}", file.display()), "check --html")
     };
     let page = args.html.as_deref().map(|file| {
         // An older report stays until the new one is ready.
@@ -148,7 +148,7 @@ pub(crate) async fn run(args: Replay) -> Result<(), Fault> {
     })?;
     let served = report.arms.iter().any(|arm| arm.figures.requests > arm.figures.failed);
     let none =
-        || Fault::new("no request was answered", "see the warnings above, or raise --seconds");
+        || CliError::new("no request was answered", "see the warnings above, or raise --seconds");
     served.then_some(()).ok_or_else(none)
 }
 
@@ -176,7 +176,7 @@ fn vary<'a>(scenario: &mut Scenario, name: &'a str) -> &'a str {
 
 impl Replay {
     /// The sessions and the scenario of each load.
-    fn loads(&self, trace: Option<&Trace>) -> Result<Vec<(u32, Scenario)>, Fault> {
+    fn loads(&self, trace: Option<&Trace>) -> Result<Vec<(u32, Scenario)>, CliError> {
         let base = self
             .scenario
             .as_deref()
@@ -211,9 +211,9 @@ impl Replay {
         trace: Option<&Trace>,
         loads: &[(u32, Scenario)],
         slo: Slo,
-    ) -> Result<Vec<Arm>, Fault> {
+    ) -> Result<Vec<Arm>, CliError> {
         let runtime = &Handle::current();
-        let folder = tempfile::tempdir().map_err(|error| Fault::new(error, "check TMPDIR"))?;
+        let folder = tempfile::tempdir().map_err(|error| CliError::new(error, "check TMPDIR"))?;
         let start = |policy: &str| {
             let config = PlacementConfig {
                 policy: policy.into(),
@@ -248,7 +248,7 @@ impl Replay {
             runs.extend((1..=self.seeds.into()).map(run));
         }
         let samples = run_all(&runs, trace)
-            .map_err(|why| Fault::new(why, "`dynamo-node sim` explains violated invariants"))?;
+            .map_err(|why| CliError::new(why, "`dynamo-node sim` explains violated invariants"))?;
         let mut done = Vec::new();
         for ((name, sessions, .., fallbacks), runs) in
             arms.iter().zip(samples.chunks(self.seeds.into()))
@@ -265,27 +265,27 @@ impl Replay {
         trace: &Trace,
         loads: &[(u32, Scenario)],
         slo: Slo,
-    ) -> Result<Vec<Arm>, Fault> {
+    ) -> Result<Vec<Arm>, CliError> {
         let entry = |node: &String| {
             let url = crate::address::http_url(node, "")
-                .map_err(|why| Fault::usage(why, "check --node"))?;
+                .map_err(|why| CliError::usage(why, "check --node"))?;
             Ok(url.as_str().trim_end_matches('/').to_owned())
         };
-        let entries = self.node.iter().map(entry).collect::<Result<Vec<_>, Fault>>()?;
+        let entries = self.node.iter().map(entry).collect::<Result<Vec<_>, CliError>>()?;
         let client =
-            Client::with(crate::client::http(self.api_key_file.as_deref())?, ANSWER_WITHIN);
+            Client::with(crate::cli::client::http(self.api_key_file.as_deref())?, ANSWER_WITHIN);
         let mut model = self.model.clone();
         for entry in &entries {
             let help = "start the node, and check --node and --api-key-file";
             model = model.or(client
                 .models(entry)
                 .await
-                .map_err(|error| Fault::new(error, help))?
+                .map_err(|error| CliError::new(error, help))?
                 .into_iter()
                 .next());
         }
         let model = model
-            .ok_or_else(|| Fault::new("the nodes serve no model", "start one with an engine"))?;
+            .ok_or_else(|| CliError::new("the nodes serve no model", "start one with an engine"))?;
         let (cluster, mut arms) = (Cluster { client, entries, model }, Vec::new());
         for (sessions, scenario) in loads {
             let mut runs = Vec::new();

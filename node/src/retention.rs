@@ -1,6 +1,6 @@
 //! `bench retention`
 
-use crate::fault::Fault;
+use crate::error::CliError;
 use crate::print::{print, table};
 use serde_json::json;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     /// JSON lines of requests (Mooncake) or of agent sessions; may be gzipped.
-    #[arg(long, value_name = "FILE", value_parser = crate::cli::path())]
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::args::path())]
     trace: PathBuf,
     /// Sizes of the cache.
     #[arg(
@@ -25,9 +25,9 @@ pub(crate) struct Args {
     json: bool,
 }
 
-pub(crate) fn run(args: &Args) -> Result<(), Fault> {
+pub(crate) fn run(args: &Args) -> Result<(), CliError> {
     let load = sim::Reuse::of(&crate::sim::read_trace(&args.trace)?).ok_or_else(|| {
-        Fault::usage(
+        CliError::usage(
             "the trace names no block of its prompts",
             "use one with hash_ids; CSV has none",
         )

@@ -1,7 +1,7 @@
 //! `sim`: simulated clusters. Measures the wall time, which the simulated world must not know.
 
-use crate::cli::SimArgs;
-use crate::fault::Fault;
+use crate::cli::args::SimArgs;
+use crate::error::CliError;
 use crate::files;
 use crate::print::print;
 use sim::{Options, Report, Scenario, Trace, run, shrink};
@@ -12,13 +12,13 @@ use std::time::Instant;
 const TRACE_MAX: u64 = 2 << 30;
 
 /// Runs the seeds and prints the reports; fails when a checker found something.
-pub(crate) fn simulate(args: &SimArgs) -> Result<(), Fault> {
+pub(crate) fn simulate(args: &SimArgs) -> Result<(), CliError> {
     let trace = args.trace.as_deref().map(read_trace).transpose()?;
     let given = args.scenario.as_deref().map(read_scenario).transpose()?;
     let options = Options { trace: trace.as_ref(), ..Options::default() };
     let mut bad = 0u64;
     let end = args.seed.checked_add(args.seeds).ok_or_else(|| {
-        Fault::usage(
+        CliError::usage(
             "--seed plus --seeds exceeds the largest possible seed",
             "use a smaller --seed or fewer --seeds",
         )
@@ -42,7 +42,7 @@ pub(crate) fn simulate(args: &SimArgs) -> Result<(), Fault> {
     }
     match bad {
         0 => Ok(()),
-        _ => Err(Fault::new(
+        _ => Err(CliError::new(
             format!("{bad} of {} seeds violate an invariant", args.seeds),
             "to reproduce, save the scenario above to a file and run the command shown with it",
         )),
@@ -50,7 +50,7 @@ pub(crate) fn simulate(args: &SimArgs) -> Result<(), Fault> {
 }
 
 /// The scenario of a seed: the given one, else drawn; the flags go before both.
-fn scenario(args: &SimArgs, given: Option<&Scenario>, seed: u64) -> Result<Scenario, Fault> {
+fn scenario(args: &SimArgs, given: Option<&Scenario>, seed: u64) -> Result<Scenario, CliError> {
     let mut scenario = given.cloned().unwrap_or_else(|| Scenario::drawn(seed));
     if let Some(nodes) = args.nodes {
         scenario.nodes = nodes;
@@ -65,27 +65,27 @@ fn scenario(args: &SimArgs, given: Option<&Scenario>, seed: u64) -> Result<Scena
     Ok(scenario)
 }
 
-pub(crate) fn unfit(error: sim::ScenarioError) -> Fault {
-    Fault::usage(error.to_string(), "correct the scenario file or the option that overrides it")
+pub(crate) fn unfit(error: sim::ScenarioError) -> CliError {
+    CliError::usage(error.to_string(), "correct the scenario file or the option that overrides it")
 }
 
-fn read(path: &Path, most: u64) -> Result<Vec<u8>, Fault> {
+fn read(path: &Path, most: u64) -> Result<Vec<u8>, CliError> {
     files::read(path, most).map_err(|error| {
-        Fault::usage(
+        CliError::usage(
             format!("{} cannot be read: {error}", path.display()),
             "check the path, and that the file is complete",
         )
     })
 }
 
-pub(crate) fn read_scenario(path: &Path) -> Result<Scenario, Fault> {
+pub(crate) fn read_scenario(path: &Path) -> Result<Scenario, CliError> {
     Scenario::parse(&String::from_utf8_lossy(&read(path, files::TEXT_MAX)?)).map_err(unfit)
 }
 
-pub(crate) fn read_trace(path: &Path) -> Result<Trace, Fault> {
+pub(crate) fn read_trace(path: &Path) -> Result<Trace, CliError> {
     let bytes = read(path, TRACE_MAX)?;
     let wrong = |error: sim::TraceError| {
-        Fault::usage(
+        CliError::usage(
             error.to_string(),
             "a trace is JSON lines of requests (timestamp as a number of milliseconds, \
              input_length, output_length, hash_ids) or of sessions (session, block_size, reqs), or CSV \
@@ -131,9 +131,9 @@ pub(crate) fn warn_of_omissions(fit: &sim::TraceFit, scenario: &Scenario) {
     }
 }
 
-fn show(args: &SimArgs, report: &Report) -> Result<(), Fault> {
+fn show(args: &SimArgs, report: &Report) -> Result<(), CliError> {
     if args.json {
-        let defect = |error| Fault::new(error, "this is a bug; please report it");
+        let defect = |error| CliError::new(error, "this is a bug; please report it");
         // One object for one seed; for several, one line each.
         let text = match args.seeds {
             1 => serde_json::to_string_pretty(report),

@@ -1,11 +1,12 @@
 //! From a command line to a running node: identity, membership, parts, listeners, tasks.
 
-use crate::cli::{JoinArgs, NodeArgs};
+use crate::cli::args::{JoinArgs, NodeArgs};
 use crate::clock::Clock;
+use crate::cluster::membership::{KnownMember, Membership};
+use crate::cluster::{duplicate, join};
 use crate::config::Config;
-use crate::fault::Fault;
+use crate::error::CliError;
 use crate::files::{read_text, write_secret};
-use crate::membership::{KnownMember, Membership};
 use protocol::event::Contact;
 use protocol::hash::HASH_VERSION;
 use protocol::id::{Incarnation, NodeId};
@@ -21,11 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tiers::{Identity, IdentityError, Opening, Records};
 
-mod compose;
-pub(crate) mod duplicate;
+pub(crate) mod compose;
 mod example;
-mod peer;
-mod reconnect;
 
 /// How long the first token of a cluster is valid, and how many nodes it admits per member.
 const FIRST_TOKEN_SECONDS: u64 = 30 * 24 * 3600;
@@ -36,10 +34,10 @@ const JOIN_RETRY: Duration = Duration::from_secs(1);
 const MOVED_YIELDS_MS: u64 = 10 * 60 * 1000;
 
 /// Random bytes from the system.
-pub(crate) fn entropy<const N: usize>() -> Result<[u8; N], Fault> {
+pub(crate) fn entropy<const N: usize>() -> Result<[u8; N], CliError> {
     let mut bytes = [0u8; N];
     getrandom::fill(&mut bytes)
-        .map_err(|error| Fault::new(error, "check that the getrandom system call is allowed"))?;
+        .map_err(|error| CliError::new(error, "check that the getrandom system call is allowed"))?;
     Ok(bytes)
 }
 
@@ -48,7 +46,7 @@ pub(crate) fn get<T: DeserializeOwned>(
     records: &Records,
     kind: &str,
     key: &[u8],
-) -> Result<Option<T>, Fault> {
+) -> Result<Option<T>, CliError> {
     let bytes = records.get(kind, key).map_err(record_fault)?;
     bytes.map(|bytes| protocol::wire::decode(&bytes).map_err(record_fault)).transpose()
 }
@@ -59,18 +57,18 @@ pub(crate) fn put<T: Serialize>(
     kind: &str,
     key: &[u8],
     value: &T,
-) -> Result<(), Fault> {
+) -> Result<(), CliError> {
     let bytes = protocol::wire::encode(value).map_err(record_fault)?;
     records.put(kind, key, &bytes).map_err(record_fault)
 }
 
-fn record_fault(error: impl std::fmt::Display) -> Fault {
+fn record_fault(error: impl std::fmt::Display) -> CliError {
     let help =
         "check the disk; a damaged data folder can be moved away, then join the cluster again";
-    Fault::new(format!("cannot use the records in the data folder: {error}"), help)
+    CliError::new(format!("cannot use the records in the data folder: {error}"), help)
 }
 
-fn identity(dir: &Path, args: &NodeArgs) -> Result<Identity, Fault> {
+fn identity(dir: &Path, args: &NodeArgs) -> Result<Identity, CliError> {
     let opening = match (args.new_identity, args.moved) {
         (true, _) => Opening::New,
         (_, true) => Opening::Moved,
@@ -86,12 +84,12 @@ fn identity(dir: &Path, args: &NodeArgs) -> Result<Identity, Fault> {
             IdentityError::Absent(_) => "give --data-dir the folder that was moved",
             _ => "restore node.key and its permissions, or give the folder a new identity with --new-identity",
         };
-        Fault::new(error, help)
+        CliError::new(error, help)
     })
 }
 
 /// What a data folder holds, opened by this process alone.
-pub(crate) struct Home {
+pub(crate) struct DataDir {
     config: Config,
     keypair: Keypair,
     incarnation: Incarnation,
@@ -103,23 +101,23 @@ pub(crate) struct Home {
     peer: Option<String>,
 }
 
-impl Home {
-    fn open(args: &NodeArgs) -> Result<Self, Fault> {
+impl DataDir {
+    fn open(args: &NodeArgs) -> Result<Self, CliError> {
         let config = Config::load(args)?;
         crate::logging::start(&config.log)?;
         let dir = &config.node.data_dir;
         let help = "stop any node that uses this folder, or choose a writable one with --data-dir (default: below $HOME)";
         std::fs::create_dir_all(dir).map_err(|error| {
-            Fault::new(format!("cannot create {}: {error}", dir.display()), help)
+            CliError::new(format!("cannot create {}: {error}", dir.display()), help)
         })?;
         let full = "the disk is full: free some space and start again; nothing is lost";
         let records = Records::open(dir).map_err(|error| {
             let is_full = error.to_string().contains("No space left");
-            Fault::new(error, if is_full { full } else { help })
+            CliError::new(error, if is_full { full } else { help })
         })?;
         let level = get(&records, "cluster", b"level")?.unwrap_or(VERSION_MIN);
         if level > VERSION {
-            return Err(Fault::new(
+            return Err(CliError::new(
                 format!(
                     "{} is at level {level}, and this release supports up to {VERSION}",
                     dir.display()
@@ -148,7 +146,7 @@ impl Home {
         let membership: Option<Membership> = get(&records, "cluster", b"self")?;
         let keypair = Keypair::from_seed(identity.seed());
         if membership.as_ref().is_some_and(|known| known.cert.node != keypair.node()) {
-            return Err(Fault::new(
+            return Err(CliError::new(
                 format!("the node key in {} does not match the stored membership", dir.display()),
                 "bring the original node.key back, or start with --new-identity and join again",
             ));
@@ -183,7 +181,7 @@ impl Home {
         }
     }
 
-    fn save(&self, membership: &Membership) -> Result<(), Fault> {
+    fn save(&self, membership: &Membership) -> Result<(), CliError> {
         put(&self.records, "cluster", b"self", membership)
     }
 }
@@ -203,14 +201,14 @@ pub(crate) fn hello(membership: &Membership, incarnation: Incarnation, contact: 
 }
 
 /// The salt root that `cluster.secret_file` stands for.
-fn secret(config: &crate::config::Config) -> Result<Option<[u8; 32]>, Fault> {
+fn secret(config: &crate::config::Config) -> Result<Option<[u8; 32]>, CliError> {
     let Some(file) = &config.cluster.secret_file else { return Ok(None) };
     let wrong = |why: String| {
         let help = "make it with `umask 077; openssl rand -hex 32 > FILE`, and keep a copy";
-        Fault::usage(format!("cluster.secret_file {}: {why}", file.display()), help)
+        CliError::usage(format!("cluster.secret_file {}: {why}", file.display()), help)
     };
     let secret = crate::files::read_secret(file).map_err(|error| wrong(error.to_string()))?;
-    crate::reread::check_owner_only(file, "the cluster's secret")?;
+    crate::http::reread::check_owner_only(file, "the cluster's secret")?;
     if secret.len() < 32 {
         return Err(wrong("it has fewer than 32 characters".into()));
     }
@@ -218,8 +216,8 @@ fn secret(config: &crate::config::Config) -> Result<Option<[u8; 32]>, Fault> {
 }
 
 /// `dynamo-node start`: founds a cluster, or goes on as the member the data folder says.
-pub(crate) async fn start(args: &NodeArgs) -> Result<(), Fault> {
-    let home = Home::open(args)?;
+pub(crate) async fn start(args: &NodeArgs) -> Result<(), CliError> {
+    let home = DataDir::open(args)?;
     let membership = match &home.membership {
         Some(membership) => membership.clone(),
         None => {
@@ -235,7 +233,7 @@ pub(crate) async fn start(args: &NodeArgs) -> Result<(), Fault> {
 }
 
 /// Writes the first join token and says how to use it.
-fn offer_join(home: &Home, membership: &Membership) -> Result<(), Fault> {
+fn offer_join(home: &DataDir, membership: &Membership) -> Result<(), CliError> {
     let Some(issuing) = membership.issuing() else { return Ok(()) };
     let file = home.config.node.data_dir.join("join-token");
     let addresses = home.contact().cluster;
@@ -273,22 +271,22 @@ fn token_is_stale(file: &Path, membership: &Membership) -> bool {
 }
 
 /// `dynamo-node join`: asks a member to be admitted, or goes on as a member.
-pub(crate) async fn join(args: &JoinArgs) -> Result<(), Fault> {
-    let home = Home { peer: Some(args.peer.clone()), ..Home::open(&args.node)? };
+pub(crate) async fn join(args: &JoinArgs) -> Result<(), CliError> {
+    let home = DataDir { peer: Some(args.peer.clone()), ..DataDir::open(&args.node)? };
     // An issuer renews its own certificate.
     let valid =
         |known: &&Membership| Clock::unix() <= known.cert.expires || known.issuing().is_some();
     let known = home.membership.as_ref().filter(valid);
-    let addresses = match peer::resolve(&args.peer).await {
+    let addresses = match join::resolve(&args.peer).await {
         // A member knows other members, and looks the name up again while it is alone.
         Err(fault) if known.is_some() && fault.code() == 1 => Vec::new(),
         resolved => resolved?,
     };
     let membership = match known {
         Some(known) => {
-            let token = args.token_file.as_ref().map(|_| peer::token(args)).transpose()?;
+            let token = args.token_file.as_ref().map(|_| join::token(args)).transpose()?;
             if token.is_some_and(|token| token.fields.issuer != known.issuer) {
-                return Err(Fault::new(
+                return Err(CliError::new(
                     format!("this data folder belongs to the cluster {}", known.cluster()),
                     "join another cluster with another --data-dir, or with --new-identity",
                 ));
@@ -333,13 +331,13 @@ async fn join_when_ready(
 
 /// Proves the token to a member and takes what it gives.
 async fn admission(
-    home: &Home,
+    home: &DataDir,
     args: &JoinArgs,
     addresses: &[SocketAddr],
-) -> Result<Membership, Fault> {
-    let token = peer::token(args)?;
+) -> Result<Membership, CliError> {
+    let token = join::token(args)?;
     if token.fields.expires < Clock::unix() {
-        return Err(Fault::new(
+        return Err(CliError::new(
             format!(
                 "the join token has expired, {} ago by this machine's clock",
                 Clock::unix().apart(token.fields.expires)
@@ -363,7 +361,7 @@ async fn admission(
         }
     }
     let (address, error) = last.ok_or_else(|| {
-        Fault::usage(format!("{:?} names no address", args.peer), "give a member's host:port")
+        CliError::usage(format!("{:?} names no address", args.peer), "give a member's host:port")
     })?;
     let help = match error {
         transfer::JoinError::Clocks { .. } => "set both clocks right, for example with NTP",
@@ -371,5 +369,5 @@ async fn admission(
             "check the token and the address (the cluster port, not the HTTP port); `dynamo-node status` on the member shows whether it runs"
         }
     };
-    Err(Fault::new(format!("could not join through {address}: {error}"), help))
+    Err(CliError::new(format!("could not join through {address}: {error}"), help))
 }

@@ -1,10 +1,8 @@
 //! Tokens by day, tenant and API key. The entry node counts them, keeps them on disk and copies them
 //! to two other members; a report takes the highest count that any member has.
 
-pub(crate) mod report;
-
 use crate::clock::Clock;
-use crate::fault::Fault;
+use crate::error::CliError;
 use crate::node::Node;
 use crate::startup::get;
 use protocol::id::{NodeId, TenantId};
@@ -22,17 +20,17 @@ const COPIES: usize = 2;
 const PAGE: usize = 16_384;
 
 #[derive(Default)]
-struct Counts {
-    all: BTreeMap<UsageKey, [u64; 4]>,
+pub(crate) struct Counts {
+    pub(crate) all: BTreeMap<UsageKey, [u64; 4]>,
     /// Changed since they were last written.
     dirty: BTreeSet<UsageKey>,
 }
 
 #[derive(Default)]
-pub(crate) struct Book(Mutex<Counts>);
+pub(crate) struct UsageLedger(Mutex<Counts>);
 
 /// Comes before all keys of a day.
-fn before(day: u32) -> UsageKey {
+pub(crate) fn before(day: u32) -> UsageKey {
     UsageKey {
         day,
         tenant: TenantId(String::new()),
@@ -46,8 +44,8 @@ fn today() -> u32 {
     (Clock::unix().0 / 86_400) as u32
 }
 
-impl Book {
-    pub(crate) fn load(records: &Records) -> Result<Self, Fault> {
+impl UsageLedger {
+    pub(crate) fn load(records: &Records) -> Result<Self, CliError> {
         let mut counts = Counts::default();
         for key in records.keys("usage").unwrap_or_default() {
             counts.all.extend(get::<Usage>(records, "usage", &key)?);
@@ -55,7 +53,7 @@ impl Book {
         Ok(Self(Mutex::new(counts)))
     }
 
-    fn counts(&self) -> MutexGuard<'_, Counts> {
+    pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,129 +1,114 @@
-//! Writes replicated records to the node's durable records, in order, many with one sync; and reads
-//! them at the start.
+//! The cluster's small replicated records, as the rest of the node uses them.
 
-use crate::clock::Clock;
-use crate::fault::Fault;
-use crate::switchboard::Switchboard;
-use protocol::state::{Record, RecordId};
+pub(crate) mod disk;
+
+use crate::actors::dispatch::Dispatcher;
+use protocol::state::{Kept, RecordId, RecordKey, RecordKind, StateError, VALUE_MAX};
 use protocol::time::Span;
-use protocol::trust::UnixTime;
-use serde::{Deserialize, Serialize};
-use state::DiskOp;
-use std::sync::{Arc, Weak};
-use std::thread::JoinHandle;
-use tiers::{Records, RecordsError};
-use tokio::sync::mpsc;
+use serde_json::{Value, json};
+use state::{Answer, Deleted, In};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::Semaphore;
 use wiring::Input;
 
-/// Kind of the durable records.
-const KIND: &str = "state";
-/// Operations with one sync, and bytes of their values.
-const BATCH_OPS: usize = 256;
-const BATCH_BYTES: usize = 4 << 20;
+/// Calls under way from this node; more wait.
+const CALLS_MAX: usize = 64;
 
-/// A record as it lies on disk: its time to live counts from then.
-#[derive(Serialize, Deserialize)]
-struct Stored {
-    at: UnixTime,
-    record: Record,
-}
-
-fn key(id: &RecordId) -> Vec<u8> {
-    [&[id.kind.number()][..], &id.key.place, &id.key.name].concat()
-}
-
-/// A record as it is written, under its name. None when it cannot be: nothing may then be written
-/// and called durable.
-fn stored(at: UnixTime, record: Record) -> Option<(Vec<u8>, Vec<u8>)> {
-    let name = key(&record.id);
-    let encoded = protocol::wire::encode(&Stored { at, record });
-    encoded
-        .inspect_err(|error| tracing::error!(%error, "a record cannot be stored"))
-        .ok()
-        .map(|value| (name, value))
-}
-
-/// The replicated records of this node, without time left where it is over: what then stays of one,
-/// the machine knows. What is damaged leaves the disk: other owners have it.
-///
-/// # Errors
-/// A failing disk.
-pub(crate) fn load(records: &Records, now: UnixTime) -> Result<Vec<Record>, RecordsError> {
-    let (mut found, mut useless) = (Vec::new(), Vec::new());
-    for name in records.keys(KIND)? {
-        let stored = match records.get(KIND, &name) {
-            Ok(Some(bytes)) => protocol::wire::decode::<Stored>(&bytes).ok(),
-            Ok(None) => continue,
-            Err(RecordsError::Damaged { .. }) => None,
-            Err(error) => return Err(error),
-        };
-        let Some(Stored { at, mut record }) =
-            stored.filter(|stored| key(&stored.record.id) == name)
-        else {
-            tracing::warn!("a replicated record is damaged on disk; other owners have replicas");
-            useless.push((name, None));
-            continue;
-        };
-        // A clock that was set back makes nothing live longer than it was to from `at`.
-        let passed = Span::secs(now.0.saturating_sub(at.0));
-        record.ttl = Span(record.ttl.0.saturating_sub(passed.0));
-        found.push(record);
-    }
-    if !useless.is_empty() {
-        records.apply(KIND, useless)?;
-    }
-    Ok(found)
-}
-
-/// Starts the thread that performs operations until `orders` is closed. It is to be joined: a
-/// process that ends while a thread lets go of the database is aborted.
-pub(crate) fn start(
-    records: Arc<Records>,
-    board: &Arc<Switchboard>,
-    orders: mpsc::Receiver<DiskOp>,
-) -> Result<JoinHandle<()>, Fault> {
-    let board = Arc::downgrade(board);
-    let work = move || run(&records, &board, orders);
-    let thread = std::thread::Builder::new().name("records".into()).spawn(work);
-    thread.map_err(|error| {
-        Fault::new(
-            error,
-            "the system cannot start another thread; check the process and memory limits",
-        )
+/// What this node holds, for `status`.
+pub(crate) fn told(held: &state::Stats) -> Value {
+    let kinds = RecordKind::ALL.iter().zip(&held.kinds).map(|(kind, held)| {
+        let counts = json!({
+            "records": held.records, "deletions": held.deletions, "bytes": held.bytes,
+        });
+        (kind.name().to_owned(), counts)
+    });
+    json!({
+        "records": held.records,
+        "deletions": held.deletions,
+        "bytes": held.bytes,
+        "kinds": kinds.collect::<serde_json::Map<_, _>>(),
     })
 }
 
-fn run(records: &Records, board: &Weak<Switchboard>, mut orders: mpsc::Receiver<DiskOp>) {
-    while let Some(first) = orders.blocking_recv() {
-        let (mut changes, mut done, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let mut refused = Vec::new();
-        let mut next = Some(first);
-        while let Some(op) = next {
-            match op {
-                DiskOp::Write { write, record } => match stored(Clock::unix(), record) {
-                    Some((name, value)) => {
-                        bytes += value.len();
-                        changes.push((name, Some(value)));
-                        done.push(write);
-                    }
-                    None => refused.push(write),
-                },
-                DiskOp::Erase { write, id } => {
-                    changes.push((key(&id), None));
-                    done.push(write);
-                }
-            }
-            let full = changes.len() >= BATCH_OPS || bytes >= BATCH_BYTES;
-            next = if full { None } else { orders.try_recv().ok() };
+/// Reads and writes records of the whole cluster from this node.
+#[derive(Clone)]
+pub(crate) struct StateHandle {
+    board: Arc<Dispatcher>,
+    calls: Arc<Semaphore>,
+    last: Arc<AtomicU64>,
+}
+
+impl StateHandle {
+    /// A handle on the machine behind the board.
+    pub(crate) fn new(board: Arc<Dispatcher>) -> Self {
+        Self { board, calls: Arc::new(Semaphore::new(CALLS_MAX)), last: Arc::default() }
+    }
+
+    async fn call(&self, make: impl FnOnce(u64) -> In) -> Result<Answer, StateError> {
+        let _permit = self.calls.acquire().await.map_err(|_| StateError::Stopped)?;
+        let call = self.last.fetch_add(1, Ordering::Relaxed);
+        let answer = self.board.expect_answer(call);
+        self.board.send(Input::State(make(call)));
+        answer.await.map_err(|_| StateError::Stopped)
+    }
+
+    /// Writes a record that lives for `ttl` (at most [`protocol::state::TTL_MAX`]); replaces an
+    /// earlier one. Answers when two owners have it on disk, or after about two seconds with what
+    /// was reached by then.
+    ///
+    /// # Errors
+    /// [`StateError::TooLong`], [`StateError::Busy`], [`StateError::Stopped`], or
+    /// [`StateError::NotKept`] when not one node has it. A write that failed may still come to be
+    /// seen.
+    pub(crate) async fn put(
+        &self,
+        kind: RecordKind,
+        key: RecordKey,
+        value: Vec<u8>,
+        ttl: Span,
+    ) -> Result<Kept, StateError> {
+        if value.len() > VALUE_MAX {
+            return Err(StateError::TooLong(value.len()));
         }
-        let result = records.apply(KIND, changes);
-        if let Err(error) = &result {
-            tracing::error!(%error, "replicated records could not be written; the write will be retried");
+        let id = RecordId { key, kind };
+        match self.call(|call| In::Put { call, id, value, ttl }).await? {
+            Answer::Put(result) => result,
+            Answer::Got(_) | Answer::Deleted(_) => Err(StateError::Stopped),
         }
-        let Some(board) = board.upgrade() else { return };
-        let done = done.into_iter().map(|write| (write, result.is_ok()));
-        for (write, durable) in done.chain(refused.into_iter().map(|write| (write, false))) {
-            board.send(Input::State(state::In::Written { write, durable }));
+    }
+
+    /// The newest value of a record; `None` when it is known that there is none.
+    ///
+    /// # Errors
+    /// [`StateError::Unavailable`] when too few of its owners answer within two seconds to know,
+    /// [`StateError::Busy`], [`StateError::Stopped`].
+    pub(crate) async fn get(
+        &self,
+        kind: RecordKind,
+        key: RecordKey,
+    ) -> Result<Option<Vec<u8>>, StateError> {
+        let id = RecordId { key, kind };
+        match self.call(|call| In::Get { call, id }).await? {
+            // "Not there" is always confirmed; a value may be the only copy that could be reached.
+            Answer::Got(result) => result.map(|found| found.value),
+            Answer::Put(_) | Answer::Deleted(_) => Err(StateError::Stopped),
+        }
+    }
+
+    /// Deletes a record; false when it is known that there was none.
+    ///
+    /// # Errors
+    /// As for [`Self::get`] and [`Self::put`]. A deletion that failed may still come to be seen.
+    pub(crate) async fn delete(
+        &self,
+        kind: RecordKind,
+        key: RecordKey,
+    ) -> Result<bool, StateError> {
+        let id = RecordId { key, kind };
+        match self.call(|call| In::Delete { call, id }).await? {
+            Answer::Deleted(result) => result.map(|deleted| deleted != Deleted::Absent),
+            Answer::Put(_) | Answer::Got(_) => Err(StateError::Stopped),
         }
     }
 }

@@ -53,7 +53,7 @@ impl Head {
 
 /// Checks lines in order.
 #[derive(Default)]
-pub(super) struct Check {
+pub(crate) struct Check {
     first: Option<u64>,
     /// The log may begin there.
     kept_from: u64,
@@ -61,7 +61,7 @@ pub(super) struct Check {
 }
 
 impl Check {
-    pub(super) fn line(&mut self, line: &str) -> Result<(), String> {
+    pub(crate) fn line(&mut self, line: &str) -> Result<(), String> {
         let last = self.head.seq;
         let entry = read(line)
             .ok_or_else(|| format!("the entry after number {last} was changed or is damaged"))?;
@@ -77,7 +77,7 @@ impl Check {
     }
 
     /// The first entry's number and the last entry, which must be `head` if that is known.
-    pub(super) fn end(self, head: Option<&Head>) -> Result<(u64, Head), String> {
+    pub(crate) fn end(self, head: Option<&Head>) -> Result<(u64, Head), String> {
         let first = self.first.ok_or("it has no entry")?;
         if first > self.kept_from.max(1) {
             return Err(format!("the entries before number {first} are missing"));

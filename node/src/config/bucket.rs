@@ -1,6 +1,6 @@
 //! `[bucket]`: the object store, and the client for it.
 
-use crate::fault::Fault;
+use crate::error::CliError;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreScheme, RetryConfig};
 use serde::Deserialize;
@@ -38,11 +38,11 @@ fn is_plain_http(endpoint: &str) -> Result<bool, &'static str> {
 
 impl BucketConfig {
     /// The store and the path in it. Nothing is sent yet.
-    pub(crate) fn open(&self) -> Result<Option<Opened>, Fault> {
+    pub(crate) fn open(&self) -> Result<Option<Opened>, CliError> {
         let help = "give bucket.url as s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or a \
             folder, and bucket.keep_days as 1 or more; `dynamo-node config` shows the options";
         let wrong = |error: Box<dyn std::error::Error>| {
-            Fault::usage(format!("[bucket] cannot be used: {error}"), help)
+            CliError::usage(format!("[bucket] cannot be used: {error}"), help)
         };
         (!self.url.is_empty()).then(|| self.client()).transpose().map_err(wrong)
     }

@@ -1,13 +1,13 @@
 //! What a configuration must satisfy beyond its types.
 
 use super::Config;
-use crate::fault::Fault;
+use crate::error::CliError;
 use std::net::SocketAddr;
 
 impl Config {
-    pub(super) fn check(&self) -> Result<(), Fault> {
+    pub(super) fn check(&self) -> Result<(), CliError> {
         if let Some((key, dir)) = self.unexpanded().find(|(_, dir)| !dir.exists()) {
-            return Err(Fault::usage(
+            return Err(CliError::usage(
                 format!("cannot expand {} ({key})", dir.display()),
                 "write the full path; only ~/ and variables that are set are expanded",
             ));
@@ -20,7 +20,7 @@ impl Config {
         ];
         let is_empty = |path: &std::path::PathBuf| path.as_os_str().is_empty();
         if let Some((key, _)) = paths.into_iter().find(|(_, path)| path.is_some_and(is_empty)) {
-            return Err(Fault::usage(
+            return Err(CliError::usage(
                 format!("{key} is empty"),
                 "give a path, or leave the key out",
             ));
@@ -32,9 +32,9 @@ impl Config {
         self.check_numbers()
     }
 
-    fn check_kv(&self) -> Result<(), Fault> {
+    fn check_kv(&self) -> Result<(), CliError> {
         let (kv, wrong) = (&self.kv, |message: String| {
-            Err(Fault::usage(message, "`dynamo-node config` describes [kv]"))
+            Err(CliError::usage(message, "`dynamo-node config` describes [kv]"))
         });
         if [kv.gpu_pin_percent, kv.dram_pin_percent, kv.nvme_pin_percent].iter().any(|it| *it > 90)
         {
@@ -54,13 +54,13 @@ impl Config {
             }
         }
         if self.audit.keep_days == 0 {
-            return Err(Fault::usage(
+            return Err(CliError::usage(
                 "audit.keep_days is 0",
                 "leave the key out to use its default",
             ));
         }
         if !self.bucket.url.is_empty() && self.dram.mib == 0 {
-            return Err(Fault::usage(
+            return Err(CliError::usage(
                 "the bucket's blocks pass through DRAM, but dram.mib is 0",
                 "raise dram.mib",
             ));
@@ -68,7 +68,7 @@ impl Config {
         Ok(())
     }
 
-    fn check_ports(&self) -> Result<(), Fault> {
+    fn check_ports(&self) -> Result<(), CliError> {
         let (http, cluster) = (&self.http, self.cluster.listen);
         let next = SocketAddr::new(cluster.ip(), cluster.port().wrapping_add(1));
         let mut all =
@@ -77,14 +77,14 @@ impl Config {
         while let Some((name, address)) = all.pop() {
             if let Some((other, _)) = all.iter().find(|(_, of)| *of == address && of.port() != 0) {
                 let message = format!("{other} and {name} are both {address}");
-                return Err(Fault::usage(message, "give each listener a port of its own"));
+                return Err(CliError::usage(message, "give each listener a port of its own"));
             }
         }
         Ok(())
     }
 
-    fn check_addresses(&self) -> Result<(), Fault> {
-        let usage = |message: String, help: &str| Err(Fault::usage(message, help));
+    fn check_addresses(&self) -> Result<(), CliError> {
+        let usage = |message: String, help: &str| Err(CliError::usage(message, help));
         let exposed = |addr: &SocketAddr| !addr.ip().is_loopback();
         if exposed(&self.http.listen) && !self.http.insecure && self.http.keys.is_none() {
             return usage(
@@ -134,8 +134,8 @@ impl Config {
         Ok(())
     }
 
-    fn check_choices(&self) -> Result<(), Fault> {
-        let usage = |message: String, help: &str| Err(Fault::usage(message, help));
+    fn check_choices(&self) -> Result<(), CliError> {
+        let usage = |message: String, help: &str| Err(CliError::usage(message, help));
         self.placement.check()?;
         let (labels, taints) = (self.node.labels.clone(), self.node.taints.clone());
         if !(protocol::plan::Profile { labels, taints, engines: Vec::new() }).fits() {
@@ -153,8 +153,8 @@ impl Config {
         Ok(())
     }
 
-    fn check_numbers(&self) -> Result<(), Fault> {
-        let usage = |message: String, help: &str| Err(Fault::usage(message, help));
+    fn check_numbers(&self) -> Result<(), CliError> {
+        let usage = |message: String, help: &str| Err(CliError::usage(message, help));
         let g = &self.gossip;
         if !(g.heartbeat_ms > 0 && g.heartbeat_ms < g.suspect_ms && g.suspect_ms < g.dead_ms) {
             return usage(

@@ -2,8 +2,8 @@
 
 use super::MockSettings;
 use super::server::ServerSettings;
-use crate::cli::NodeArgs;
-use crate::fault::Fault;
+use crate::cli::args::NodeArgs;
+use crate::error::CliError;
 use engine::GuestKind;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{MapAccess, SeqAccess, Visitor};
@@ -127,11 +127,11 @@ impl<'de> Deserialize<'de> for EngineList {
 
 impl EngineList {
     /// Flags and variables are for a node's only engine.
-    pub(super) fn apply(&mut self, args: &NodeArgs) -> Result<(), Fault> {
+    pub(super) fn apply(&mut self, args: &NodeArgs) -> Result<(), CliError> {
         let given = [&args.engine, &args.engine_url, &args.model].iter().any(|arg| arg.is_some());
         let [engine] = &mut self.0[..] else {
             if given || !args.engine_args.is_empty() {
-                return Err(Fault::usage(
+                return Err(CliError::usage(
                     "--engine, --engine-url, --model and flags after `--` do not say which [[engine]] they mean",
                     "set them in the configuration file, and unset DYNAMO_ENGINE, DYNAMO_ENGINE_URL and DYNAMO_MODEL",
                 ));
@@ -141,7 +141,7 @@ impl EngineList {
         if let Some(kind) = args.engine.clone() {
             engine.kind = kind
                 .try_into()
-                .map_err(|why: String| Fault::usage(why, "give one of these to --engine"))?;
+                .map_err(|why: String| CliError::usage(why, "give one of these to --engine"))?;
         }
         args.engine_url.iter().for_each(|url| engine.url.clone_from(url));
         args.model.iter().for_each(|model| engine.model.clone_from(model));
@@ -149,11 +149,11 @@ impl EngineList {
         Ok(())
     }
 
-    pub(super) fn check(&self) -> Result<(), Fault> {
+    pub(super) fn check(&self) -> Result<(), CliError> {
         if !(1..=MODELS_MAX).contains(&self.0.len()) {
             let message =
                 format!("there are {} engines, and a node takes 1 to {MODELS_MAX}", self.0.len());
-            return Err(Fault::usage(
+            return Err(CliError::usage(
                 message,
                 "use kind = \"none\" for no engine, or more nodes for more",
             ));
@@ -162,7 +162,7 @@ impl EngineList {
         let mut given = self.0.iter().map(|engine| engine.server.port).filter(|port| *port != 0);
         if let Some(port) = given.find(|port| !ports.insert(*port)) {
             let help = "give each its own engine.server.port, or leave the key out";
-            return Err(Fault::usage(format!("two engines have port {port}"), help));
+            return Err(CliError::usage(format!("two engines have port {port}"), help));
         }
         self.0.iter().try_for_each(EngineConfig::check)
     }
@@ -173,8 +173,8 @@ impl EngineConfig {
         self.kind == Kind::Mock
     }
 
-    fn check(&self) -> Result<(), Fault> {
-        let usage = |message: String, help: &str| Err(Fault::usage(message, help));
+    fn check(&self) -> Result<(), CliError> {
+        let usage = |message: String, help: &str| Err(CliError::usage(message, help));
         self.check_server()?;
         if let (false, Err(error)) =
             (self.format.is_empty(), self.format.parse::<frontend::Format>())

@@ -1,6 +1,6 @@
 //! `[engine.mock]`: settings of the mock engine.
 
-use crate::fault::Fault;
+use crate::error::CliError;
 use engine::Timing;
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -52,8 +52,8 @@ impl Default for MockSettings {
 const BLOCKS_MAX: u32 = 8 << 20;
 
 impl MockSettings {
-    pub(super) fn check(&self) -> Result<(), Fault> {
-        let usage = |message: String, help: &str| Err(Fault::usage(message, help));
+    pub(super) fn check(&self) -> Result<(), CliError> {
+        let usage = |message: String, help: &str| Err(CliError::usage(message, help));
         if !(1e-3..=1e6).contains(&self.speedup) {
             return usage(
                 format!("engine.mock.speedup = {} is not from 0.001 to 1000000", self.speedup),

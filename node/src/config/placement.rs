@@ -1,6 +1,6 @@
 //! `[placement]`
 
-use crate::fault::Fault;
+use crate::error::CliError;
 use protocol::plan::Needs;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -49,22 +49,22 @@ pub(crate) struct Spec<'a> {
 }
 
 impl<'a> Spec<'a> {
-    pub(crate) fn parse(name: &'a str) -> Result<Self, Fault> {
+    pub(crate) fn parse(name: &'a str) -> Result<Self, CliError> {
         let python = name.strip_prefix("python:");
         let built_in = python.map_or_else(|| name.parse(), |_| Ok(router::Policy::KV));
         let built_in = built_in.map_err(|error| {
-            Fault::usage(error.to_string(), "choose one of these, or python:module.Class")
+            CliError::usage(error.to_string(), "choose one of these, or python:module.Class")
         })?;
         Ok(Self { built_in, python })
     }
 }
 
 impl PlacementConfig {
-    pub(super) fn check(&self) -> Result<(), Fault> {
+    pub(super) fn check(&self) -> Result<(), CliError> {
         Spec::parse(&self.policy)?;
         for (name, class) in &self.classes {
             class.check().map_err(|why| {
-                Fault::usage(
+                CliError::usage(
                     format!("placement.classes.{name}: {why}"),
                     "`dynamo-node config` describes its keys",
                 )
@@ -73,14 +73,14 @@ impl PlacementConfig {
         let sum: u32 = self.shares.values().map(|percent| u32::from(*percent)).sum();
         if sum > SHARES_MAX {
             let message = format!("placement.shares add up to {sum} percent");
-            return Err(Fault::usage(
+            return Err(CliError::usage(
                 message,
                 format!("guarantee at most {SHARES_MAX} percent together"),
             ));
         }
         if !(1..=10_000).contains(&self.python_timeout_ms) {
             let message = "placement.python_timeout_ms must be from 1 to 10000";
-            return Err(Fault::usage(message, "leave the key out to use its default"));
+            return Err(CliError::usage(message, "leave the key out to use its default"));
         }
         Ok(())
     }

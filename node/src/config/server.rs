@@ -1,7 +1,7 @@
 //! `[engine.server]`: settings for vLLM, SGLang or another server.
 
 use super::{EngineConfig, Kind};
-use crate::fault::Fault;
+use crate::error::CliError;
 use crate::files::unquote;
 use engine::GuestKind;
 use reqwest::Url;
@@ -60,11 +60,11 @@ impl Default for ServerSettings {
 }
 
 impl EngineConfig {
-    pub(super) fn check_server(&self) -> Result<(), Fault> {
+    pub(super) fn check_server(&self) -> Result<(), CliError> {
         let server = &self.server;
         let starts = self.server_url()?.is_none() && matches!(self.kind, Kind::Guest(_));
         if !starts && !server.args.is_empty() {
-            return Err(Fault::usage(
+            return Err(CliError::usage(
                 "flags after `--` and engine.server.args are for an engine that the node starts",
                 "use --engine vllm or sglang without --engine-url, or leave them out",
             ));
@@ -76,10 +76,10 @@ impl EngineConfig {
             .find(|it| !it.is_empty() && !is_address(it))
         {
             let message = format!("engine.server: {text:?} is not a ZeroMQ address");
-            return Err(Fault::usage(message, "write tcp://HOST:PORT or ipc://PATH"));
+            return Err(CliError::usage(message, "write tcp://HOST:PORT or ipc://PATH"));
         }
         if server.stall_s == 0 {
-            return Err(Fault::usage(
+            return Err(CliError::usage(
                 "engine.server.stall_s is 0",
                 "leave the key out to use its default",
             ));
@@ -88,16 +88,16 @@ impl EngineConfig {
     }
 
     /// The address without `/v1`, if the engine is a server that runs already.
-    pub(crate) fn server_url(&self) -> Result<Option<Url>, Fault> {
+    pub(crate) fn server_url(&self) -> Result<Option<Url>, CliError> {
         let help = "give --engine openai, vllm or sglang together with a URL, as in --engine-url http://127.0.0.1:8080";
         let text = match (matches!(self.kind, Kind::Guest(_)), unquote(&self.url)) {
             (_, "") if self.kind == Kind::Guest(GuestKind::OpenAi) => {
-                return Err(Fault::usage("the engine openai needs the server's URL", help));
+                return Err(CliError::usage("the engine openai needs the server's URL", help));
             }
             (_, "") => return Ok(None),
-            (false, _) => return Err(Fault::usage("this kind of engine takes no URL", help)),
+            (false, _) => return Err(CliError::usage("this kind of engine takes no URL", help)),
             (true, text) if text.contains(['@', '?', '#']) => {
-                return Err(Fault::usage(
+                return Err(CliError::usage(
                     "the engine's URL holds more than an address and a path",
                     "put an API key into a file and name that in engine.server.key_file",
                 ));
@@ -111,6 +111,6 @@ impl EngineConfig {
             url.strip_suffix(route).filter(|rest| !rest.ends_with('/')).unwrap_or(url)
         });
         let url = Url::parse(base).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-        url.map(Some).ok_or_else(|| Fault::usage(format!("{text:?} is not an HTTP URL"), help))
+        url.map(Some).ok_or_else(|| CliError::usage(format!("{text:?} is not an HTTP URL"), help))
     }
 }

@@ -1,8 +1,8 @@
 //! TLS of the API listener: a certificate that is read again when it changes.
 
-use crate::fault::Fault;
+use crate::error::CliError;
 use crate::files;
-use crate::reread::{check_owner_only, watch};
+use crate::http::reread::{check_owner_only, watch};
 use arc_swap::ArcSwap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,17 +40,17 @@ impl Certificate {
     /// # Errors
     /// One cannot be read, holds nothing of its kind, or they do not belong together; others may
     /// read the key.
-    pub(super) fn open(chain: &Path, key: &Path) -> Result<Self, Fault> {
+    pub(super) fn open(chain: &Path, key: &Path) -> Result<Self, CliError> {
         let (seen, certified) = read(chain, key)?;
         let current = Arc::new(Current(ArcSwap::from_pointee(certified)));
         Ok(Self { chain: chain.to_owned(), key: key.to_owned(), seen, current })
     }
 
     /// Accepts connections under it; HTTP/1.1 is all that is offered.
-    pub(super) fn acceptor(&self) -> Result<TlsAcceptor, Fault> {
+    pub(super) fn acceptor(&self) -> Result<TlsAcceptor, CliError> {
         let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
-            .map_err(|error| Fault::new(error, "TLS cannot be set up"))?;
+            .map_err(|error| CliError::new(error, "TLS cannot be set up"))?;
         let mut config = config.with_no_client_auth().with_cert_resolver(self.current.clone());
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(TlsAcceptor::from(Arc::new(config)))
@@ -62,7 +62,7 @@ impl Certificate {
         watch(stop, meaning, || self.look()).await;
     }
 
-    fn look(&mut self) -> Result<(), Fault> {
+    fn look(&mut self) -> Result<(), CliError> {
         let (seen, certified) = read(&self.chain, &self.key)?;
         if seen != self.seen {
             self.current.0.store(Arc::new(certified));
@@ -80,11 +80,12 @@ fn read_pem(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
     Ok(Zeroizing::new(lines.join(&b'\n')))
 }
 
-fn read(chain: &Path, key: &Path) -> Result<(blake3::Hash, CertifiedKey), Fault> {
+fn read(chain: &Path, key: &Path) -> Result<(blake3::Hash, CertifiedKey), CliError> {
     const HELP: &str = "set http.tls_cert to a PEM file with the certificate chain and http.tls_key to a PEM \
          file with its private key";
     check_owner_only(key, "the TLS key")?;
-    let wrong = |path: &Path, why: String| Fault::new(format!("{}: {why}", path.display()), HELP);
+    let wrong =
+        |path: &Path, why: String| CliError::new(format!("{}: {why}", path.display()), HELP);
     let mut hash = blake3::Hasher::new();
     let mut certificates = Vec::new();
     let pem = |path| {

@@ -1,22 +1,22 @@
 //! Puts the parts of a node together, says `ready`, and takes them apart again.
 
-use super::reconnect::Search;
-use super::{Home, entropy, get, hello, put, record_fault};
+use super::{DataDir, entropy, get, hello, put, record_fault};
 use crate::actors;
-use crate::actors::engine::{Started, Starter};
-use crate::actors::shell::{Mail, Parts, Shell, Wired};
+use crate::actors::dispatch::{Dispatcher, Machines};
+use crate::actors::machine::{Mail, Parts, Shell, Wired};
+use crate::actors::transfer_agent::host::NodeHost;
 use crate::catalog::{Catalog, Own};
 use crate::clock::Clock;
+use crate::cluster::membership::{KnownMember, Membership, Roster};
+use crate::cluster::network;
+use crate::cluster::reconnect::Search;
 use crate::config::{Kind, Spec};
-use crate::engines::Engines;
-use crate::fault::Fault;
+use crate::engines::restart::{Started, Starter};
+use crate::engines::table::Engines;
+use crate::error::CliError;
 use crate::files::{read_secret, write_secret};
-use crate::host::NodeHost;
 use crate::http::Listeners;
-use crate::membership::{KnownMember, Membership, Roster};
 use crate::node::Node;
-use crate::rim;
-use crate::switchboard::{Machines, Switchboard};
 use protocol::block::StorageId;
 use protocol::machine::Machine;
 use protocol::op::EngineSpec;
@@ -38,10 +38,6 @@ use wiring::Effect;
 use wiring::request::Context;
 use zeroize::Zeroizing;
 
-mod disk;
-mod engines;
-mod guest;
-mod resident;
 mod tasks;
 
 /// Frames of peers that may wait for the gossip machine; more wait in the rim.
@@ -51,20 +47,20 @@ const STATE_MAIL_MAX: usize = 64;
 /// Longest wait for tasks when the node stops.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
 
-fn internal(error: impl std::fmt::Display) -> Fault {
-    Fault::new(error, "this is a bug; please report it with the log")
+pub(crate) fn internal(error: impl std::fmt::Display) -> CliError {
+    CliError::new(error, "this is a bug; please report it with the log")
 }
 
 /// The models and the engines, read and started; nothing with the engine `none`.
 #[derive(Default)]
-struct Served {
-    models: Vec<Own>,
-    engines: Vec<(Started, Starter)>,
+pub(crate) struct Served {
+    pub(crate) models: Vec<Own>,
+    pub(crate) engines: Vec<(Started, Starter)>,
     /// Why the others did not start, and what these cannot do.
-    warnings: Vec<String>,
-    launchers: Vec<Arc<engine::Launcher>>,
-    dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
-    disks: BTreeMap<StorageId, disk::Started>,
+    pub(crate) warnings: Vec<String>,
+    pub(crate) launchers: Vec<Arc<engine::Launcher>>,
+    pub(crate) dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
+    pub(crate) disks: BTreeMap<StorageId, crate::engines::nvme::Started>,
 }
 
 /// The machines, not yet running.
@@ -76,11 +72,11 @@ struct Built {
 }
 
 fn build_machines(
-    home: &Home,
+    home: &DataDir,
     membership: &Membership,
     served: &Served,
     clock: Clock,
-) -> Result<(Built, Context), Fault> {
+) -> Result<(Built, Context), CliError> {
     let store = stores(home, served).map_err(internal)?;
     let settings = &home.config.gossip;
     let mut config = gossip::Config::new(
@@ -108,13 +104,13 @@ fn build_machines(
     let mut requests = Context::new((home.node(), home.incarnation), (index, loads), policy, seed);
     requests.shares.clone_from(&home.config.placement.shares);
     let gossip = gossip::Gossip::new(config, clock.now());
-    let kept = actors::records::load(&home.records, Clock::unix()).map_err(record_fault)?;
+    let kept = actors::records::disk::load(&home.records, Clock::unix()).map_err(record_fault)?;
     let config = state::Config::new(home.node(), home.incarnation);
     let state = state::State::new(config, clock.now(), kept);
     Ok((Built { gossip, router, store, state }, requests))
 }
 
-fn profile(home: &Home, served: &Served) -> Profile {
+fn profile(home: &DataDir, served: &Served) -> Profile {
     let engine = |spec: &EngineSpec| {
         let dram = served.dram.get(&spec.storage.id()).filter(|_| spec.shares_kv());
         let role = home.config.engine.0[usize::from(spec.engine.0)].role;
@@ -132,7 +128,7 @@ fn profile(home: &Home, served: &Served) -> Profile {
 }
 
 /// A store for each storage namespace, and an empty one for a node without engines.
-fn stores(home: &Home, served: &Served) -> Result<kvstore::Stores, kvstore::ConfigError> {
+fn stores(home: &DataDir, served: &Served) -> Result<kvstore::Stores, kvstore::ConfigError> {
     let mut namespaces: BTreeMap<StorageId, Vec<EngineSpec>> = BTreeMap::new();
     for spec in served.engines.iter().map(|(first, _)| first.engine.spec()) {
         namespaces.entry(spec.storage.id()).or_default().push(spec.clone());
@@ -161,7 +157,7 @@ fn stores(home: &Home, served: &Served) -> Result<kvstore::Stores, kvstore::Conf
     }))
 }
 
-fn placement_params(home: &Home) -> router::Params {
+fn placement_params(home: &DataDir) -> router::Params {
     let settings = &home.config.placement;
     let given = |value: f64| (value > 0.0).then_some(value);
     router::Params {
@@ -175,9 +171,9 @@ fn placement_params(home: &Home) -> router::Params {
 async fn spawn<M, F>(
     machine: M,
     effect: F,
-    board: &Arc<Switchboard>,
+    board: &Arc<Dispatcher>,
     clock: Clock,
-) -> Result<ActorRef<Mail<M::In>>, Fault>
+) -> Result<ActorRef<Mail<M::In>>, CliError>
 where
     M: Machine + Send + 'static,
     M::In: Send + 'static,
@@ -191,7 +187,7 @@ where
 }
 
 /// Members the data folder remembers, this node included.
-fn roster(home: &Home, membership: &Membership) -> Result<Roster, Fault> {
+fn roster(home: &DataDir, membership: &Membership) -> Result<Roster, CliError> {
     let roster = Roster::default();
     for key in home.records.keys("member").map_err(record_fault)? {
         if let Some(known) = get::<KnownMember>(&home.records, "member", &key)? {
@@ -205,7 +201,7 @@ fn roster(home: &Home, membership: &Membership) -> Result<Roster, Fault> {
 }
 
 /// The key of the admin verbs: made once, kept in `DIR/admin-key`.
-fn admin_key(dir: &Path) -> Result<Zeroizing<String>, Fault> {
+fn admin_key(dir: &Path) -> Result<Zeroizing<String>, CliError> {
     let file = dir.join("admin-key");
     if let Ok(key) = read_secret(&file) {
         return Ok(key);
@@ -218,10 +214,10 @@ fn admin_key(dir: &Path) -> Result<Zeroizing<String>, Fault> {
 
 /// Runs the node until it is told to stop. `peers` are addresses of members that the user named.
 pub(super) async fn run(
-    home: Home,
+    home: DataDir,
     mut membership: Membership,
     peers: Vec<SocketAddr>,
-) -> Result<(), Fault> {
+) -> Result<(), CliError> {
     if membership.renew(Clock::unix()) {
         put(&home.records, "cluster", b"self", &membership)?;
     }
@@ -233,7 +229,7 @@ pub(super) async fn run(
              new cluster with that file will not find its objects"
         );
     }
-    let bucket = crate::kv::bucket::Bucket::open(
+    let bucket = crate::blocks::bucket::Bucket::open(
         &home.config.bucket,
         &membership.salt_root.1,
         home.keypair.clone(),
@@ -244,9 +240,9 @@ pub(super) async fn run(
     listeners.warn_of_unknown_tenants(&home.config);
     let host = Arc::new(NodeHost::new());
     let transfer = bind_transfer(&home, &membership, host.clone())?;
-    let (rim_commands, rim_orders) = mpsc::channel(rim::COMMANDS_MAX);
+    let (rim_commands, rim_orders) = mpsc::channel(network::COMMANDS_MAX);
     let (rim_happened, happened) = mpsc::channel(GOSSIP_MAIL_MAX);
-    let rim_task = rim::start(
+    let rim_task = network::start(
         &home.keypair,
         membership.swarm_key,
         home.config.cluster.listen,
@@ -254,12 +250,12 @@ pub(super) async fn run(
         rim_orders,
         rim_happened,
     )?;
-    let _ = rim_commands.try_send(rim::Command::Dial(peers));
+    let _ = rim_commands.try_send(network::Command::Dial(peers));
     // A guest can load for many minutes. For the other engines, requests wait.
     let guests = home.config.engine.0.iter().any(|engine| matches!(engine.kind, Kind::Guest(_)));
     let loading = guests.then(|| listeners.say_loading(&home.config.http));
     let (home, served) = tokio::task::spawn_blocking(move || {
-        let served = engines::start(&home.config, clock);
+        let served = crate::engines::start::start(&home.config, clock);
         served.map(|served| (home, served))
     })
     .await
@@ -268,7 +264,7 @@ pub(super) async fn run(
     let (news, news_orders) = mpsc::unbounded_channel();
     let (fetches, fetch_orders) = mpsc::unbounded_channel();
     let engines = Arc::new(Engines::default());
-    let board = Arc::new(Switchboard::new(engines.clone(), rim_commands.clone(), news, fetches));
+    let board = Arc::new(Dispatcher::new(engines.clone(), rim_commands.clone(), news, fetches));
     let (built, requests) = build_machines(&home, &membership, &served, clock)?;
     let roster = roster(&home, &membership)?;
     let others = roster.all().len() > 1;
@@ -284,13 +280,13 @@ pub(super) async fn run(
         engines,
         engine_warnings: served.warnings,
         catalog: Catalog::new(served.models, &home.config.node.data_dir.join("cards"), others),
-        engine_mail: Arc::new(Semaphore::new(actors::engine::EVENTS_MAX)),
+        engine_mail: Arc::new(Semaphore::new(crate::engines::restart::EVENTS_MAX)),
         gossip_mail: Arc::new(Semaphore::new(GOSSIP_MAIL_MAX)),
         state_mail: Arc::new(Semaphore::new(STATE_MAIL_MAX)),
         stop: CancellationToken::new(),
         tasks: TaskTracker::new(),
         records: home.records.clone(),
-        state: crate::state::StateHandle::new(board.clone()),
+        state: crate::actors::records::StateHandle::new(board.clone()),
         membership: RwLock::new(membership),
         contact: RwLock::new(home.contact()),
         views: RwLock::new(BTreeMap::new()),
@@ -300,22 +296,22 @@ pub(super) async fn run(
         transfer,
         admin_key: admin_key(&home.config.node.data_dir)?,
         drain: crate::drain::Drain::default(),
-        purges: crate::kv::purges::Purges::load(&home.records, home.keypair.clone())?,
+        purges: crate::blocks::purges::Purges::load(&home.records, home.keypair.clone())?,
         bucket,
         audit: crate::audit::Audit::start(
             &home.config.node.data_dir,
             home.records.clone(),
             home.config.audit.keep_days,
         )?,
-        usage: crate::usage::Book::load(&home.records)?,
+        usage: crate::usage::UsageLedger::load(&home.records)?,
         owed: Arc::default(),
-        tally: crate::metrics::Tally::default(),
+        tally: crate::admin::metrics::Tally::default(),
         fault: Mutex::new(None),
         config: home.config,
     });
     let (records, orders) = mpsc::channel(state::config::DISK_OPS_MAX);
     board.connect_records(records);
-    let writer = actors::records::start(node.records.clone(), &board, orders)?;
+    let writer = actors::records::disk::start(node.records.clone(), &board, orders)?;
     board.connect(Machines {
         gossip: spawn(built.gossip, Effect::Gossip, &board, clock).await?,
         router: spawn(built.router, Effect::Router, &board, clock).await?,
@@ -329,8 +325,8 @@ pub(super) async fn run(
     board.tell_store(node.purges.at_start(&node.records, tiers)?, None);
     for (storage, (tier, mut told)) in served.disks {
         board.disks().insert(storage, tier);
-        actors::disk::pass_on_all(&*node, storage, &mut told);
-        tokio::spawn(actors::disk::run(node.clone(), storage, told));
+        actors::block_manager::pass_on_all(&*node, storage, &mut told);
+        tokio::spawn(actors::block_manager::run(node.clone(), storage, told));
     }
     host.speak_for(&node);
     let search =
@@ -359,10 +355,10 @@ pub(super) async fn run(
 }
 
 fn bind_transfer(
-    home: &Home,
+    home: &DataDir,
     membership: &Membership,
     host: Arc<NodeHost>,
-) -> Result<Arc<transfer::Transfer>, Fault> {
+) -> Result<Arc<transfer::Transfer>, CliError> {
     let throttle = home.config.transfer.throttle_mb_s;
     let config = transfer::TransferConfig {
         listen: home.config.cluster.listen,
@@ -412,14 +408,14 @@ async fn stop(
     node: &Arc<Node>,
     rim_task: tokio::task::JoinHandle<()>,
     writer: std::thread::JoinHandle<()>,
-) -> Result<(), Fault> {
+) -> Result<(), CliError> {
     node.tasks.close();
     if tokio::time::timeout(STOP_WITHIN, node.tasks.wait()).await.is_err() {
         tracing::warn!("some requests did not finish in time and were cancelled");
     }
     crate::usage::hand_over(node).await;
     node.transfer.close().await;
-    if actors::disk::flush(node).await {
+    if actors::block_manager::flush(node).await {
         node.note_purged(node.purges.count());
     }
     node.audit_removals().await;

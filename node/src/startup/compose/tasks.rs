@@ -1,16 +1,17 @@
 //! The tasks of a running node that belong to no request.
 
 use crate::actors;
-use crate::actors::engine::{Started, Starter};
-use crate::actors::shell::{self, Mail};
+use crate::actors::dispatch::{FetchOrder, MembershipEvent};
+use crate::actors::machine::{self, Mail};
 use crate::catalog::{self, offers_differ};
 use crate::clock::Clock;
-use crate::fault::Fault;
+use crate::cluster::duplicate;
+use crate::cluster::network;
+use crate::cluster::reconnect::Search;
+use crate::engines::restart::{Started, Starter};
+use crate::error::CliError;
 use crate::node::Node;
-use crate::rim;
-use crate::startup::reconnect::Search;
-use crate::startup::{duplicate, put};
-use crate::switchboard::{FetchOrder, News};
+use crate::startup::put;
 use protocol::event::MemberState;
 use protocol::id::{Incarnation, NodeId};
 use protocol::trust::MemberCert;
@@ -28,8 +29,8 @@ const WALL_EVERY: Duration = Duration::from_secs(2);
 /// Starts them all; they end when the node stops.
 pub(super) fn start(
     search: Search,
-    happened: mpsc::Receiver<rim::Happened>,
-    news: mpsc::UnboundedReceiver<News>,
+    happened: mpsc::Receiver<network::Event>,
+    news: mpsc::UnboundedReceiver<MembershipEvent>,
     fetches: mpsc::UnboundedReceiver<FetchOrder>,
     engines: Vec<(Started, Starter)>,
 ) {
@@ -44,17 +45,17 @@ pub(super) fn start(
         }
     }
     for (started, starter) in engines {
-        spawn(node, actors::engine::supervise(node.clone(), started, starter));
+        spawn(node, crate::engines::restart::supervise(node.clone(), started, starter));
     }
     spawn(node, hear(node.clone(), happened));
     spawn(node, follow_news(node.clone(), rim_commands, news));
-    spawn(node, actors::fetch::run(node.clone(), fetches));
+    spawn(node, actors::transfer_agent::fetches::run(node.clone(), fetches));
     spawn(node, catalog::run(node.clone()));
-    spawn(node, crate::kv::purges::spread(node.clone()));
-    spawn(node, crate::kv::purges::settle(node.clone()));
-    spawn(node, crate::kv::bucket::sweep(node.clone()));
+    spawn(node, crate::blocks::purges::spread(node.clone()));
+    spawn(node, crate::blocks::purges::settle(node.clone()));
+    spawn(node, crate::blocks::bucket::sweep(node.clone()));
     // It outlives the others, so that a node which stops writes what it has.
-    tokio::spawn(crate::kv::bucket::upload(node.clone(), node.board.uploads()));
+    tokio::spawn(crate::blocks::bucket::upload(node.clone(), node.board.uploads()));
     spawn(node, crate::audit::watch_removals(node.clone()));
     spawn(node, crate::usage::keep(node.clone()));
     spawn(node, search.run());
@@ -78,19 +79,19 @@ fn spawn(node: &Arc<Node>, work: impl Future<Output = ()> + Send + 'static) {
 async fn watch_machines(node: Arc<Node>) {
     let Some(machines) = node.board.machines() else { return };
     let gone = tokio::select! {
-        () = shell::gone(&machines.gossip) => "gossip",
-        () = shell::gone(&machines.router) => "router",
-        () = shell::gone(&machines.store) => "block manager",
-        () = shell::gone(&machines.state) => "replicated record store",
+        () = machine::gone(&machines.gossip) => "gossip",
+        () = machine::gone(&machines.router) => "router",
+        () = machine::gone(&machines.store) => "block manager",
+        () = machine::gone(&machines.state) => "replicated record store",
     };
-    node.fail(Fault::new(
+    node.fail(CliError::new(
         format!("the {gone} of this node panicked"),
         "this is a bug; please report it with the log, and restart the node",
     ));
 }
 
 /// Passes what the rim hears on to the machine that it is for, each with a permit of its mailbox.
-async fn hear(node: Arc<Node>, mut happened: mpsc::Receiver<rim::Happened>) {
+async fn hear(node: Arc<Node>, mut happened: mpsc::Receiver<network::Event>) {
     while let Some(event) = happened.recv().await {
         let link = |peer, up| {
             let (gossip, router) = wiring::link(peer, up);
@@ -98,10 +99,10 @@ async fn hear(node: Arc<Node>, mut happened: mpsc::Receiver<rim::Happened>) {
             Input::Gossip(gossip)
         };
         let input = match event {
-            rim::Happened::Connected(peer) => link(peer, true),
-            rim::Happened::Disconnected(peer) => link(peer, false),
-            rim::Happened::Direct(from, frame) => wiring::hear(from, frame),
-            rim::Happened::Published(from, frame) => {
+            network::Event::Connected(peer) => link(peer, true),
+            network::Event::Disconnected(peer) => link(peer, false),
+            network::Event::Direct(from, frame) => wiring::hear(from, frame),
+            network::Event::Published(from, frame) => {
                 Input::Gossip(gossip::In::Published { from, frame })
             }
         };
@@ -125,12 +126,12 @@ async fn hear(node: Arc<Node>, mut happened: mpsc::Receiver<rim::Happened>) {
 /// Acts on news about members: remembers them, and stops when this node is not itself any more.
 async fn follow_news(
     node: Arc<Node>,
-    rim: mpsc::Sender<rim::Command>,
-    mut news: mpsc::UnboundedReceiver<News>,
+    rim: mpsc::Sender<network::Command>,
+    mut news: mpsc::UnboundedReceiver<MembershipEvent>,
 ) {
     while let Some(item) = news.recv().await {
         match item {
-            News::Allow(cert) => {
+            MembershipEvent::Allow(cert) => {
                 let member = cert.node;
                 node.roster.admit(*cert);
                 if member != node.id && !is_seen(&node, &member) {
@@ -138,12 +139,12 @@ async fn follow_news(
                 }
                 remember(&node, &member).await;
             }
-            News::Disallow(member) => node.roster.expel(&member),
-            News::Member(view) => {
+            MembershipEvent::Disallow(member) => node.roster.expel(&member),
+            MembershipEvent::Member(view) => {
                 let member = view.node;
                 let heard = matches!(view.state, MemberState::Alive | MemberState::Left);
                 if heard && node.roster.locate(&member, &view.contact) {
-                    let _ = rim.send(rim::Command::Contact(member, view.contact.clone())).await;
+                    let _ = rim.send(network::Command::Contact(member, view.contact.clone())).await;
                     remember(&node, &member).await;
                 }
                 let old = view.contact.site == node.config.node.site
@@ -165,10 +166,14 @@ async fn follow_news(
                     keep_path(&node, member, before, now);
                 }
             }
-            News::Twin(theirs, contact) => duplicate::heard(&node, theirs, &contact),
-            News::Renewed(cert) => on_disk(&node, move |node| keep_cert(node, *cert)).await,
-            News::Level(level) => on_disk(&node, move |node| keep_level(node, level)).await,
-            News::JumpPast(counter) => jump_past(&node, counter),
+            MembershipEvent::Twin(theirs, contact) => duplicate::heard(&node, theirs, &contact),
+            MembershipEvent::Renewed(cert) => {
+                on_disk(&node, move |node| keep_cert(node, *cert)).await
+            }
+            MembershipEvent::Level(level) => {
+                on_disk(&node, move |node| keep_level(node, level)).await
+            }
+            MembershipEvent::JumpPast(counter) => jump_past(&node, counter),
         }
     }
 }
@@ -243,10 +248,10 @@ fn jump_past(node: &Arc<Node>, counter: u64) {
         return node.fail(fault);
     }
     let fault = match node.records.raise_incarnation(counter) {
-        Ok(()) => Fault::begin_again(format!(
+        Ok(()) => CliError::begin_again(format!(
             "the cluster has seen boot {counter} of this node, from a later state or a copy of its data folder"
         )),
-        Err(error) => Fault::new(error, "check the disk of the data folder"),
+        Err(error) => CliError::new(error, "check the disk of the data folder"),
     };
     node.fail(fault);
 }

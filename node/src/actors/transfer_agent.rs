@@ -1,0 +1,4 @@
+//! The transfer agent.
+
+pub(crate) mod fetches;
+pub(crate) mod host;

@@ -1,0 +1,5 @@
+//! KV blocks across the cluster: orders for all block managers, purges, and the bucket.
+
+pub(crate) mod bucket;
+pub(crate) mod orders;
+pub(crate) mod purges;

@@ -1,0 +1,97 @@
+//! How a user names a member to join through, and hands over a token.
+
+use crate::address::{self, Address, CLUSTER_PORT, HTTP_PORT};
+use crate::cli::args::JoinArgs;
+use crate::error::CliError;
+use crate::files::{read_text, unquote};
+use libp2p::Multiaddr;
+use libp2p::multiaddr::Protocol;
+use protocol::trust::JoinToken;
+use std::io::{BufRead, IsTerminal};
+use std::net::SocketAddr;
+use std::time::Duration;
+use zeroize::Zeroizing;
+
+/// The addresses behind an [`Address`], a multiaddr (`/ip4/…/tcp/…`) or a ticket (`dnt1-…@addr,addr`).
+pub(crate) async fn resolve(peer: &str) -> Result<Vec<SocketAddr>, CliError> {
+    let peer = unquote(peer);
+    let help = format!(
+        "give a member's cluster address (its --listen, usually HOST:{CLUSTER_PORT}), or the \
+         output of `dynamo-node ticket` on that member"
+    );
+    if JoinToken::parse(peer).is_ok() {
+        return Err(CliError::usage("PEER is a join token, which belongs in --token-file", help));
+    }
+    let bad = |why: &str| CliError::usage(format!("{peer:?} is not a peer address: {why}"), &help);
+    let list = if peer.starts_with("dnt1-") {
+        peer.split_once('@').ok_or_else(|| bad("the ticket is incomplete"))?.1.to_owned()
+    } else if peer.starts_with('/') {
+        from_multiaddr(peer).ok_or_else(|| bad("a multiaddr looks like /ip4/10.0.0.1/tcp/7600"))?
+    } else {
+        peer.to_owned()
+    };
+    let mut found = Vec::new();
+    for text in list.split(',') {
+        let address = Address::parse(text).map_err(|why| bad(&why))?;
+        let port = address.port().map_err(|why| bad(&why))?;
+        let doubtful = address.scheme() == Some("http") || port == HTTP_PORT;
+        if address.scheme() == Some("https") || (doubtful && speaks_http(text).await) {
+            let why = format!("{text} is an HTTP port, but nodes join through the cluster port");
+            return Err(CliError::new(why, help));
+        }
+        let resolved = tokio::task::spawn_blocking(move || address.resolve()).await;
+        let resolved = resolved.unwrap_or_else(|error| Err(error.to_string()));
+        found.extend(resolved.map_err(|why| CliError::new(why, "check the host name"))?);
+    }
+    Ok(found)
+}
+
+async fn speaks_http(address: &str) -> bool {
+    let client = load::client::plain_http().redirect(reqwest::redirect::Policy::none());
+    match (client.timeout(Duration::from_secs(3)).build(), address::http_url(address, "/live")) {
+        (Ok(client), Ok(url)) => client.get(url).send().await.is_ok(),
+        _ => false,
+    }
+}
+
+/// A multiaddr as `HOST:PORT`.
+fn from_multiaddr(text: &str) -> Option<String> {
+    let address: Multiaddr = text.parse().ok()?;
+    let mut parts = address.iter();
+    let host = match parts.next()? {
+        Protocol::Ip4(ip) => ip.to_string(),
+        Protocol::Ip6(ip) => format!("[{ip}]"),
+        Protocol::Dns(name) | Protocol::Dns4(name) | Protocol::Dns6(name) => name.into_owned(),
+        _ => return None,
+    };
+    match parts.next()? {
+        Protocol::Tcp(port) | Protocol::Udp(port) => Some(format!("{host}:{port}")),
+        _ => None,
+    }
+}
+
+/// The token from the file, the variable DYNAMO_JOIN_TOKEN, or typed at a prompt; never argv.
+pub(crate) fn token(args: &JoinArgs) -> Result<JoinToken, CliError> {
+    let help =
+        "copy DATA_DIR/join-token from a member to this machine and pass it with --token-file";
+    let text = match (&args.token_file, std::env::var("DYNAMO_JOIN_TOKEN")) {
+        (Some(file), _) => read_text(file).map_err(|error| {
+            CliError::usage(
+                format!("cannot read the token file {}: {error}", crate::files::shown(file)),
+                help,
+            )
+        })?,
+        (None, Ok(text)) => text,
+        (None, Err(_)) if std::io::stdin().is_terminal() => {
+            eprint!("join token: ");
+            let mut line = String::new();
+            std::io::stdin().lock().read_line(&mut line).map_err(|e| CliError::new(e, help))?;
+            line
+        }
+        (None, Err(_)) => return Err(CliError::usage("no join token was given", help)),
+    };
+    let mut text = Zeroizing::new(text);
+    // Terminals and mail programs wrap a line as long as a token.
+    text.retain(|c| !c.is_whitespace());
+    JoinToken::parse(unquote(&text)).map_err(|error| CliError::usage(error.to_string(), help))
+}

@@ -1,0 +1,225 @@
+//! Looks for members that are not connected, and tells the operator what it finds.
+//!
+//! libp2p dials by itself, but only between nodes that hold each other's valid certificates. A
+//! restored backup or a long separation breaks that, so this task exchanges certificates.
+
+use crate::clock::Clock;
+use crate::cluster::membership::KnownMember;
+use crate::cluster::network;
+use crate::node::{Node, Reach};
+use futures::{StreamExt, stream};
+use protocol::event::{Contact, MemberState};
+use protocol::id::NodeId;
+use protocol::sign::Keypair;
+use protocol::time::Span;
+use protocol::wire::join::Credentials;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use transfer::JoinError;
+use wiring::Input;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Between searches while the same members are missing.
+const SEARCH_EVERY: Duration = Duration::from_secs(8);
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Time for gossip to connect after certificates were exchanged.
+const CONNECT_WITHIN: Duration = Duration::from_secs(6);
+/// A member that showed its certificate within this time is still trying to connect.
+const STILL_TRYING: Span = Span::secs(30);
+const ATTEMPTS_AT_ONCE: usize = 32;
+/// A member is given up so many seconds after its certificate expired.
+const GIVE_UP_AFTER: u64 = 90 * 24 * 3600;
+
+pub(crate) struct Search {
+    pub(crate) node: Arc<Node>,
+    pub(crate) keypair: Keypair,
+    /// The argument of `join`.
+    pub(crate) peer: Option<String>,
+    pub(crate) rim: mpsc::Sender<network::Command>,
+}
+
+impl Search {
+    /// Runs until the node stops.
+    pub(crate) async fn run(self) {
+        // A copy of this node's folder and configuration finds the original there.
+        self.attempt_all(self.node.config.cluster.advertise.clone()).await;
+        // Unlike the roster, this keeps members whose certificates expire.
+        let mut known = BTreeMap::new();
+        let mut searched = (None, Instant::now());
+        while !self.node.drain.is_on() {
+            known.extend(
+                self.node.roster.all().into_iter().map(|member| (member.cert.node, member)),
+            );
+            known.remove(&self.node.id);
+            // Not while alone: the own clock may be what is wrong.
+            if known.keys().any(|id| self.node.is_alive(id)) {
+                let oldest = Clock::unix().0.saturating_sub(GIVE_UP_AFTER);
+                known.retain(|_, member| member.cert.expires.0 > oldest);
+            }
+            sleep(LOOK_EVERY).await;
+            let missing = || known.keys().copied().filter(|id| self.is_missing(id)).collect();
+            let before: Vec<NodeId> = missing();
+            if Some(&before) == searched.0.as_ref() && searched.1.elapsed() < SEARCH_EVERY {
+                continue;
+            }
+            let reach = self.search(&known).await;
+            if before == missing() {
+                searched = (Some(before), Instant::now());
+                self.report(reach);
+            }
+        }
+    }
+
+    fn is_missing(&self, member: &NodeId) -> bool {
+        matches!(self.node.state_of(member), None | Some(MemberState::Dead | MemberState::Left))
+    }
+
+    async fn search(&self, known: &BTreeMap<NodeId, KnownMember>) -> Reach {
+        let nobody = known.keys().all(|id| self.is_missing(id));
+        let attempts: Vec<_> = known.values().map(|member| self.check(member, nobody)).collect();
+        let attempts = stream::iter(attempts).buffered(ATTEMPTS_AT_ONCE).collect::<Vec<_>>();
+        let named = async { if nobody { self.check_named(known).await } else { None } };
+        let (members, named) = tokio::join!(attempts, named);
+        let mut warnings: Vec<String> = members.into_iter().flatten().collect();
+        // Members that said goodbye are not missed.
+        let alone = nobody && (!warnings.is_empty() || known.is_empty() && named.is_some());
+        if alone {
+            warnings.extend(named);
+            let summary = "this node is alone: it reaches no other member. Check that they run and \
+                that firewalls allow their cluster ports. If they have moved, restart this node with \
+                `dynamo-node join NEW_ADDRESS`";
+            warnings.insert(0, summary.into());
+        }
+        Reach { alone, warnings }
+    }
+
+    /// What is wrong with the way to a member, if that is worth a warning.
+    async fn check(&self, member: &KnownMember, nobody: bool) -> Option<String> {
+        let id = member.cert.node;
+        let addresses: Vec<SocketAddr> =
+            member.contact.cluster.iter().filter_map(|a| a.parse().ok()).collect();
+        if !self.is_missing(&id) {
+            return self.check_transfer(id, &addresses).await;
+        }
+        let finding = match addresses.is_empty() {
+            true => {
+                let rejoins = self.node.rejoins.lock().unwrap_or_else(PoisonError::into_inner);
+                rejoins.get(&id).filter(|at| self.node.clock.now().since(**at) < STILL_TRYING)?;
+                let own = self.node.contact().cluster.join(", ");
+                format!("it is trying to connect, and must be able to reach {own} over TCP")
+            }
+            false => self.attempt_all(addresses).await?,
+        };
+        let left = self.node.state_of(&id) == Some(MemberState::Left);
+        let missed = !left && (nobody || Clock::unix() <= member.cert.expires);
+        missed.then(|| format!("cannot reach member {}: {finding}", id.short()))
+    }
+
+    /// Gossip can work while the ports for requests and blocks are closed.
+    async fn check_transfer(&self, id: NodeId, addresses: &[SocketAddr]) -> Option<String> {
+        let transfer = &self.node.transfer;
+        let reached = transfer.paths().iter().any(|path| path.node == id && path.via.is_some());
+        let address = addresses.first().filter(|_| !reached && self.node.is_alive(&id))?;
+        let error = transfer.warm(id, addresses).await.err()?;
+        let (id, ports) = (id.short(), transfer_ports(*address));
+        Some(format!(
+            "member {id} at {address} is alive, but requests and blocks cannot reach it on {ports}: {error}"
+        ))
+    }
+
+    /// Tries the peer that `join` names. Its name may stand for other addresses by now.
+    async fn check_named(&self, known: &BTreeMap<NodeId, KnownMember>) -> Option<String> {
+        let peer = self.peer.as_ref()?;
+        let Ok(mut addresses) = crate::cluster::join::resolve(peer).await else {
+            return Some(format!("cannot look up {peer}"));
+        };
+        let _ = self.rim.try_send(network::Command::Dial(addresses.clone()));
+        let own = self.node.contact().cluster;
+        let tried: BTreeSet<_> =
+            known.values().flat_map(|member| &member.contact.cluster).chain(&own).collect();
+        addresses.retain(|address| !tried.contains(&address.to_string()));
+        addresses.first()?;
+        Some(format!("cannot reach the peer given to join: {}", self.attempt_all(addresses).await?))
+    }
+
+    async fn attempt_all(&self, addresses: Vec<SocketAddr>) -> Option<String> {
+        let attempt =
+            async |address| Some(format!("at {address}, {}", self.attempt(address).await?));
+        let findings = futures::future::join_all(addresses.into_iter().map(attempt)).await;
+        Some(findings.into_iter().collect::<Option<Vec<_>>>()?.join("; "))
+    }
+
+    /// Exchanges certificates with the node at `address`. Says what stands in the way, unless that
+    /// node is connected in the end.
+    async fn attempt(&self, address: SocketAddr) -> Option<String> {
+        let membership = self.node.membership();
+        let (hello, ours) = (self.node.hello(&membership), &membership.cert);
+        let (tcp, rejoined) = tokio::join!(
+            timeout(ANSWER_WITHIN, TcpStream::connect(address)),
+            transfer::rejoin(address, &self.keypair, &hello, &membership.issuer, ANSWER_WITHIN),
+        );
+        let open = matches!(tcp, Ok(Ok(_)));
+        let tcp = match tcp {
+            Ok(Ok(_)) => format!("TCP port {} is open", address.port()),
+            Ok(Err(error)) => format!("TCP port {} fails ({})", address.port(), error.kind()),
+            Err(_) => format!("TCP port {} does not answer", address.port()),
+        };
+        let Credentials { cert, incarnation, now: their_clock } = match rejoined {
+            Ok(theirs) => theirs,
+            Err(JoinError::Unreachable { .. }) => {
+                return Some(format!("{tcp} and no member answers on {}", transfer_ports(address)));
+            }
+            Err(_) => {
+                return Some(format!("{tcp} and the node there is busy or of another cluster"));
+            }
+        };
+        let member = cert.node;
+        if member == self.node.id {
+            crate::cluster::duplicate::found(&self.node, incarnation, &address.to_string());
+            return Some("this node's own identity answers".into());
+        }
+        let now = Clock::unix();
+        if ours.expires < their_clock || cert.expires < now {
+            if now.0.abs_diff(their_clock.0) > 3600 {
+                return Some(format!(
+                    "its clock and this machine's are {} apart; correct them",
+                    now.apart(their_clock)
+                ));
+            }
+            let which = if ours.expires < their_clock { "this" } else { "that" };
+            return Some(format!(
+                "the certificate of {which} node has expired; join it again with a new token"
+            ));
+        }
+        let contact = Contact { cluster: vec![address.to_string()], ..Contact::default() };
+        self.node.board.send(Input::Gossip(gossip::In::Known { cert, contact }));
+        let since = Instant::now();
+        while open && !self.node.is_alive(&member) && since.elapsed() < CONNECT_WITHIN {
+            sleep(LOOK_EVERY).await;
+        }
+        let finding =
+            format!("member {} answers on {}, and {tcp}", member.short(), transfer_ports(address));
+        (!self.node.is_alive(&member)).then_some(finding)
+    }
+
+    /// Logs what is new.
+    fn report(&self, reach: Reach) {
+        let before = self.node.reach();
+        for warning in reach.warnings.iter().filter(|warning| !before.warnings.contains(warning)) {
+            tracing::warn!("{warning}");
+        }
+        if before.alone && !reach.alone {
+            tracing::info!("this node has reached its cluster again");
+        }
+        *self.node.reach.write().unwrap_or_else(PoisonError::into_inner) = reach;
+    }
+}
+
+fn transfer_ports(address: SocketAddr) -> String {
+    format!("UDP port {} or TCP port {}", address.port(), address.port().saturating_add(1))
+}

@@ -1,0 +1,5 @@
+//! The path of a request. The machines of [`wiring::request`] decide; this performs their effects.
+
+pub(crate) mod attempt;
+pub(crate) mod entry;
+pub(crate) mod view;
