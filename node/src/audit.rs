@@ -5,8 +5,8 @@ pub(crate) mod chain;
 mod files;
 
 use crate::clock::Clock;
-use crate::error::CliError;
 use crate::node::Node;
+use common::CliError;
 use protocol::prompt::{Prompt, RangeClaim};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! Why a listener cannot be bound, and what to do about it.
 
-use crate::error::CliError;
+use common::CliError;
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 use transfer::TransferError;

@@ -13,13 +13,13 @@ pub(crate) use bucket::BucketConfig;
 pub(crate) use engine::{EngineConfig, Kind, MODELS_MAX};
 pub(crate) use mock::MockSettings;
 pub(crate) use nvme::{NvmeSettings, NvmeSize};
-pub(crate) use placement::{PlacementConfig, Spec};
+pub(crate) use placement::PlacementConfig;
 
-use crate::address::{CLUSTER_PORT, HTTP_PORT};
 use crate::cli::args::NodeArgs;
-use crate::error::CliError;
-use crate::files::{expand, expand_model, lookalike_hint, read_text};
 use crate::http::access::{HostPattern, OriginPattern};
+use common::CliError;
+use common::address::{CLUSTER_PORT, HTTP_PORT};
+use common::files::{expand, expand_model, lookalike_hint, read_text};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

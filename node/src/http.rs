@@ -9,7 +9,6 @@ mod tls;
 use crate::bind::Listener;
 use crate::config::HttpConfig;
 use crate::drain::Drain;
-use crate::error::CliError;
 use crate::http::keys::KeyFile;
 use crate::node::Node;
 use axum::extract::{Request, State};
@@ -18,6 +17,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use common::CliError;
 use protocol::id::RequestId;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -180,6 +180,7 @@ fn spawn(
 
 /// A process with the same HTTP stack and nothing behind it, on a free loopback port: takes bodies and
 /// answers with about as many bytes as a short answer has. Runs until it is killed.
+#[cfg(feature = "lab")]
 pub(crate) async fn echo() -> Result<(), CliError> {
     const ANSWER: [u8; 512] = [b'x'; 512];
     const BODY_MAX: usize = 32 << 20;
@@ -192,7 +193,7 @@ pub(crate) async fn echo() -> Result<(), CliError> {
         Err(_) => StatusCode::PAYLOAD_TOO_LARGE.into_response(),
     };
     let router = Router::new().fallback(take);
-    crate::print::print(format!("ready http://{address}"));
+    common::print::print(format!("ready http://{address}"));
     let idle = Duration::from_secs(600);
     serving::serve(listener, router, idle, None, Drain::default(), CancellationToken::new()).await;
     Ok(())
@@ -212,7 +213,7 @@ async fn one_host(request: Request, next: Next) -> Response {
 
 /// As the frontend's errors, in the dialect of the caller.
 fn error(request: &Request, status: StatusCode, kind: &str, message: &str) -> Response {
-    let id = RequestId(crate::startup::entropy::<16>().map_or(0, u128::from_le_bytes)).to_string();
+    let id = RequestId(common::entropy::<16>().map_or(0, u128::from_le_bytes)).to_string();
     let path = request.uri().path();
     let messages =
         request.headers().contains_key("anthropic-version") || path.starts_with("/v1/messages");

@@ -1,6 +1,6 @@
 //! What this process may use, which in a container or a service is less than the machine has.
 
-use crate::error::CliError;
+use common::CliError;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Logs go to stderr, as text or JSON. Prompts, tokens, salts and keys are never logged.
 
 use crate::config::LogConfig;
-use crate::error::CliError;
+use common::CliError;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 

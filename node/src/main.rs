@@ -6,10 +6,8 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)] // does I/O
 
 mod actors;
-mod address;
 mod admin;
 mod audit;
-mod bench;
 mod bind;
 mod blocks;
 mod catalog;
@@ -19,24 +17,17 @@ mod cluster;
 mod config;
 mod drain;
 mod engines;
-mod error;
-mod files;
 mod http;
 mod limits;
 mod logging;
 mod node;
-mod print;
-mod python;
-mod replay;
 mod requests;
-mod retention;
-mod sim;
 mod startup;
 mod usage;
 
-use cli::args::{BenchCommand, Cli, Command, RouteCommand};
+use cli::args::{Cli, Command, RouteCommand};
 use cli::{client, manual};
-use error::CliError;
+use common::CliError;
 use std::process::ExitCode;
 
 /// A request makes and drops some hundred small values on several threads, and a long session buffers
@@ -66,13 +57,13 @@ fn main() -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(fault) if fault.begins_again() => fail(&begin_again(fault)),
+        Err(fault) if fault.restarts() => fail(&restart(fault)),
         Err(fault) => fail(&fault),
     }
 }
 
 /// Replaces this process by a new one with the same arguments; comes back only when that fails.
-fn begin_again(fault: CliError) -> CliError {
+fn restart(fault: CliError) -> CliError {
     use std::os::unix::process::CommandExt;
     eprintln!("restarting: {}", fault.message());
     let Ok(program) = std::env::current_exe() else { return fault };
@@ -101,17 +92,21 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Blocks { command } => cli::blocks::run(command).await,
         Command::Audit { command } => cli::audit::run(command).await,
         Command::Usage(args) => admin::usage::run(args).await,
-        Command::Bench { command: BenchCommand::Retention(args) } => retention::run(&args),
         Command::WhyMiss(args) => client::why_miss(args).await,
-        Command::Bench { command: BenchCommand::Agents(args) } => bench::agents(&args).await,
-        Command::Bench { command: BenchCommand::Replay(args) } => replay::run(*args).await,
-        Command::Bench { command: BenchCommand::Store(args) } => bench::store(args).await,
-        Command::Bench { command: BenchCommand::Frontend(args) } => bench::frontend(&args).await,
-        Command::Bench { command: BenchCommand::Echo } => http::echo().await,
+        #[cfg(feature = "lab")]
+        Command::Bench { command: cli::args::BenchCommand::Lab(bench) } => {
+            if matches!(bench, lab::Bench::Replay(_)) {
+                logging::start(&config::LogConfig::default())?;
+            }
+            bench.run().await
+        }
+        #[cfg(feature = "lab")]
+        Command::Bench { command: cli::args::BenchCommand::Echo } => http::echo().await,
+        #[cfg(feature = "lab")]
+        Command::Sim(args) => lab::simulate(&args),
         Command::Pull { model } => engines::models::pull(model).await,
         Command::Config => manual::config(),
         Command::Completions { shell } => manual::completions(shell),
         Command::Man { dir } => manual::man_pages(&dir),
-        Command::Sim(args) => sim::simulate(&args),
     }
 }

@@ -7,7 +7,7 @@ use crate::cluster::membership::{KnownMember, Membership, Roster};
 use crate::config::Config;
 use crate::drain::Drain;
 use crate::engines::table::Engines;
-use crate::error::CliError;
+use common::CliError;
 use frontend::ServedModel;
 use protocol::block::StorageId;
 use protocol::card::BlobDigest;
@@ -51,7 +51,7 @@ pub(crate) struct Node {
     /// What requests are placed by.
     pub(crate) requests: Arc<Context>,
     /// The policy, if it is written in Python.
-    pub(crate) python: Option<crate::python::Policy>,
+    pub(crate) python: Option<policy::Policy>,
     /// The DRAM pool of each storage namespace.
     pub(crate) dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
     pub(crate) engines: Arc<Engines>,
@@ -286,7 +286,7 @@ impl Node {
         let fields = TokenFields {
             cluster: membership.cluster(),
             issuer: membership.issuer,
-            serial: crate::startup::entropy::<8>().map(u64::from_le_bytes)?,
+            serial: common::entropy::<8>().map(u64::from_le_bytes)?,
             expires: UnixTime(Clock::unix().0.saturating_add(hours.saturating_mul(3600))),
             uses,
             labels: if issuer { vec![LABEL_ISSUER.into()] } else { Vec::new() },

@@ -5,8 +5,8 @@ use crate::clock::Clock;
 use crate::cluster::membership::{KnownMember, Membership};
 use crate::cluster::{duplicate, join};
 use crate::config::Config;
-use crate::error::CliError;
-use crate::files::{read_text, write_secret};
+use common::files::{read_text, write_secret};
+use common::{CliError, entropy};
 use protocol::event::Contact;
 use protocol::hash::HASH_VERSION;
 use protocol::id::{Incarnation, NodeId};
@@ -32,14 +32,6 @@ const JOIN_RETRY: Duration = Duration::from_secs(1);
 /// A node that has just moved counts as started so much later. Of two processes with one identity the
 /// earlier wins, and that must be the original even if it is rebooting or its clock is ahead.
 const MOVED_YIELDS_MS: u64 = 10 * 60 * 1000;
-
-/// Random bytes from the system.
-pub(crate) fn entropy<const N: usize>() -> Result<[u8; N], CliError> {
-    let mut bytes = [0u8; N];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| CliError::new(error, "check that the getrandom system call is allowed"))?;
-    Ok(bytes)
-}
 
 /// Reads a typed record.
 pub(crate) fn get<T: DeserializeOwned>(
@@ -207,7 +199,7 @@ fn secret(config: &crate::config::Config) -> Result<Option<[u8; 32]>, CliError> 
         let help = "make it with `umask 077; openssl rand -hex 32 > FILE`, and keep a copy";
         CliError::usage(format!("cluster.secret_file {}: {why}", file.display()), help)
     };
-    let secret = crate::files::read_secret(file).map_err(|error| wrong(error.to_string()))?;
+    let secret = common::files::read_secret(file).map_err(|error| wrong(error.to_string()))?;
     crate::http::reread::check_owner_only(file, "the cluster's secret")?;
     if secret.len() < 32 {
         return Err(wrong("it has fewer than 32 characters".into()));

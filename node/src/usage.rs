@@ -2,9 +2,9 @@
 //! to two other members; a report takes the highest count that any member has.
 
 use crate::clock::Clock;
-use crate::error::CliError;
 use crate::node::Node;
 use crate::startup::get;
+use common::CliError;
 use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Call, Usage, UsageKey};
 use protocol::prompt::StreamItem;

@@ -13,7 +13,6 @@ use assemble::{Assembler, Piece};
 use eventsource_stream::Eventsource;
 use futures::StreamExt;
 use serde_json::{Map, Value, json};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Longest stream that is read, in events. Our calls have tens of tokens; more is a fault.
@@ -234,23 +233,6 @@ impl Outcome {
     }
 }
 
-/// What builds a client that speaks to nodes: it takes no proxy from the environment, and reads no
-/// certificates of the system, as it has no TLS to speak.
-pub fn plain_http() -> reqwest::ClientBuilder {
-    let builder = reqwest::Client::builder().no_proxy();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    match rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-    {
-        Ok(config) => {
-            let none = rustls::RootCertStore::empty();
-            let config = config.with_root_certificates(none).with_no_client_auth();
-            builder.tls_backend_preconfigured(config)
-        }
-        Err(_) => builder,
-    }
-}
-
 /// The HTTP side. Cheap to clone; takes no proxy from the environment.
 #[derive(Debug, Clone)]
 pub struct Client {
@@ -261,10 +243,9 @@ pub struct Client {
 impl Client {
     /// A client whose calls may take `deadline` each.
     pub fn new(deadline: Duration) -> Result<Self, LoadError> {
-        let http =
-            plain_http().connect_timeout(Duration::from_secs(5)).build().map_err(|error| {
-                LoadError::Answer { url: "the HTTP client".into(), reason: error.to_string() }
-            })?;
+        let http = common::http::plain().connect_timeout(Duration::from_secs(5)).build().map_err(
+            |error| LoadError::Answer { url: "the HTTP client".into(), reason: error.to_string() },
+        )?;
         Ok(Self { http, deadline })
     }
 

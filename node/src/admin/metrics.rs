@@ -443,7 +443,7 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
 pub(crate) async fn render(node: &Arc<Node>) -> String {
     let mut registry = Registry::with_prefix(PREFIX);
     requests(&mut registry, &node.tally);
-    let fallbacks = node.python.as_ref().map_or(0, crate::python::Policy::fallbacks);
+    let fallbacks = node.python.as_ref().map_or(0, policy::Policy::fallbacks);
     counter(
         &mut registry,
         "policy_fallbacks",

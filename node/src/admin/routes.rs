@@ -1,6 +1,5 @@
 //! `/admin/v1`: the verbs of operators, for loopback callers or with the admin key.
 
-use crate::files;
 use crate::http::access::is_local_program;
 use crate::node::Node;
 use axum::extract::{ConnectInfo, DefaultBodyLimit, Query, Request, State};
@@ -9,6 +8,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use common::files;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::net::SocketAddr;

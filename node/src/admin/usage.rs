@@ -3,14 +3,14 @@
 use crate::admin::routes::problem;
 use crate::cli::args::StatusArgs;
 use crate::cli::client::{call, cell, items, with_query};
-use crate::error::CliError;
 use crate::node::Node;
-use crate::print::{print, table};
 use crate::usage::{UsageLedger, before};
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use common::CliError;
+use common::print::{print, table};
 use jiff::civil::Date;
 use protocol::id::NodeId;
 use protocol::kv::{Call, Reply};
@@ -132,7 +132,7 @@ pub(crate) async fn run(args: Args) -> Result<(), CliError> {
     print(match (args.output.json, args.csv) {
         (true, _) => format!("{report:#}"),
         (_, true) => csv(&report),
-        _ => table(&COLUMNS, items(&report["usage"]).map(cells)),
+        _ => table(&COLUMNS, items(&report["usage"]).map(cells), 0..0),
     });
     for member in items(&report["pending"]) {
         eprintln!(

@@ -8,8 +8,8 @@ pub(crate) use sweep::sweep;
 
 use crate::clock::Clock;
 use crate::config::BucketConfig;
-use crate::error::CliError;
 use crate::node::Node;
+use common::CliError;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
 use kvstore::Search;
@@ -286,8 +286,7 @@ impl Bucket {
         let bytes = pool.reader(from.slot.0, from.generation.0).ok()?;
         let (path, mark, seal) =
             (self.path(&block.key), node.purges.mark(&block, tombstones), self.seal.clone());
-        let (head, salt) =
-            (Head { block, unix: Clock::unix().0, mark }, crate::startup::entropy().ok()?);
+        let (head, salt) = (Head { block, unix: Clock::unix().0, mark }, common::entropy().ok()?);
         let object =
             tokio::task::spawn_blocking(move || seal.close(&head, &bytes, &salt)).await.ok()??;
         self.put(&path, object).await

@@ -4,9 +4,10 @@
 
 use crate::blocks::orders::Answers;
 use crate::clock::Clock;
-use crate::error::CliError;
 use crate::node::Node;
-use crate::startup::{entropy, get, put};
+use crate::startup::{get, put};
+use common::CliError;
+use common::entropy;
 use protocol::disk::DiskBlock;
 use protocol::id::{Incarnation, NodeId};
 use protocol::kv::{Blocks, Call, Reply, Tombstone};

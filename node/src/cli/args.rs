@@ -1,12 +1,12 @@
 //! The command line. Flags override `DYNAMO_*` variables, which override the configuration file.
 
-use crate::address;
-use crate::error::CliError;
-use crate::files;
 use crate::http::access::{HostPattern, OriginPattern};
-use clap::builder::{PathBufValueParser, StringValueParser, TypedValueParser};
+use clap::builder::{StringValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use common::CliError;
+use common::address;
+use common::files::{model_argument, path_argument};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -30,14 +30,6 @@ pub(crate) fn fault(error: &clap::Error) -> Option<CliError> {
         "`dynamo-node help` lists the commands, `dynamo-node COMMAND --help` their options",
     );
     Some(CliError::usage(message, help.lines().next().unwrap_or_default()))
-}
-
-pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().map(|path| files::expand(&path))
-}
-
-fn model() -> impl TypedValueParser<Value = String> {
-    StringValueParser::new().map(|model| files::expand_model(&model))
 }
 
 /// Agentic LLM serving, peer to peer: one binary on every machine.
@@ -106,17 +98,19 @@ pub(crate) enum Command {
     /// Show the tokens of the cluster by day, tenant and API key.
     Usage(crate::admin::usage::Args),
     /// Run a benchmark.
+    #[cfg(feature = "lab")]
     Bench {
         /// What to measure.
         #[command(subcommand)]
         command: BenchCommand,
     },
     /// Simulate clusters in virtual time with seeded faults, and check the invariants.
-    Sim(SimArgs),
+    #[cfg(feature = "lab")]
+    Sim(lab::SimArgs),
     /// Download a model, verify its weights and print its path. `start` also downloads what is missing.
     Pull {
         /// A name as for `start --model` [default: SmolLM2-135M-Instruct].
-        #[arg(env = "DYNAMO_MODEL", value_parser = model())]
+        #[arg(env = "DYNAMO_MODEL", value_parser = model_argument())]
         model: Option<String>,
     },
     /// Print a configuration file that documents every key and its default.
@@ -129,7 +123,7 @@ pub(crate) enum Command {
     /// Write the man pages into a folder.
     Man {
         /// The folder, for example ~/.local/share/man/man1.
-        #[arg(value_parser = path())]
+        #[arg(value_parser = path_argument())]
         dir: PathBuf,
     },
 }
@@ -138,10 +132,10 @@ pub(crate) enum Command {
 #[derive(Args, Debug, Default, Clone)]
 pub(crate) struct NodeArgs {
     /// Configuration file (TOML); `dynamo-node config` prints every key.
-    #[arg(long, env = "DYNAMO_CONFIG", value_name = "FILE", value_parser = path())]
+    #[arg(long, env = "DYNAMO_CONFIG", value_name = "FILE", value_parser = path_argument())]
     pub(crate) config: Option<PathBuf>,
     /// Folder for identity, membership and blocks [default: ~/.local/share/dynamo-node].
-    #[arg(long, env = "DYNAMO_DATA_DIR", value_name = "DIR", value_parser = path())]
+    #[arg(long, env = "DYNAMO_DATA_DIR", value_name = "DIR", value_parser = path_argument())]
     pub(crate) data_dir: Option<PathBuf>,
     /// HTTP listener; a port alone means 127.0.0.1 [default: 127.0.0.1:8000].
     #[arg(long, env = "DYNAMO_HTTP", value_name = "HOST:PORT", value_parser = address::socket)]
@@ -177,7 +171,7 @@ pub(crate) struct NodeArgs {
     /// Model: a folder, a GGUF file, a name in the model cache or on the Hugging Face hub (org/name,
     /// org/name@revision, org/name:FILE.gguf), or builtin (for the mock engine)
     /// [default: SmolLM2-135M-Instruct].
-    #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH", value_parser = model())]
+    #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH", value_parser = model_argument())]
     pub(crate) model: Option<String>,
     /// Site of this node.
     #[arg(long, env = "DYNAMO_SITE", value_name = "NAME")]
@@ -208,7 +202,7 @@ pub(crate) struct JoinArgs {
     /// A member's cluster address (HOST:PORT or a multiaddr), or a ticket.
     pub(crate) peer: String,
     /// File with the join token; without it the variable DYNAMO_JOIN_TOKEN, or a prompt.
-    #[arg(long, value_name = "FILE", value_parser = path())]
+    #[arg(long, value_name = "FILE", value_parser = path_argument())]
     pub(crate) token_file: Option<PathBuf>,
     /// Options of the node.
     #[command(flatten)]
@@ -222,7 +216,7 @@ pub(crate) struct ClientArgs {
     #[arg(long, env = "DYNAMO_NODE", default_value = "http://127.0.0.1:8000", value_name = "URL")]
     pub(crate) node: String,
     /// File with the node's admin key, for callers that are not on its machine.
-    #[arg(long, env = "DYNAMO_ADMIN_KEY_FILE", value_name = "FILE", value_parser = path())]
+    #[arg(long, env = "DYNAMO_ADMIN_KEY_FILE", value_name = "FILE", value_parser = path_argument())]
     pub(crate) admin_key_file: Option<PathBuf>,
 }
 
@@ -255,7 +249,7 @@ pub(crate) struct TokenArgs {
     #[command(flatten)]
     pub(crate) client: ClientArgs,
     /// File to write; it must not exist.
-    #[arg(long, value_name = "FILE", value_parser = path())]
+    #[arg(long, value_name = "FILE", value_parser = path_argument())]
     pub(crate) out: PathBuf,
     /// Hours until it expires.
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=24 * 365))]
@@ -274,7 +268,7 @@ pub(crate) enum RouteCommand {
     /// Show where a request would go and why. REQUEST.json is a chat or messages body.
     Explain {
         /// The request body.
-        #[arg(value_parser = path())]
+        #[arg(value_parser = path_argument())]
         request: PathBuf,
         /// Which node to ask.
         #[command(flatten)]
@@ -294,7 +288,7 @@ pub(crate) struct WhyMissArgs {
     #[arg(long, env = "DYNAMO_NODE", default_value = "http://127.0.0.1:8000", value_name = "URL")]
     pub(crate) node: String,
     /// File with an API key of the tenant, where the node has keys.
-    #[arg(long, env = "DYNAMO_API_KEY_FILE", value_name = "FILE", value_parser = path())]
+    #[arg(long, env = "DYNAMO_API_KEY_FILE", value_name = "FILE", value_parser = path_argument())]
     pub(crate) api_key_file: Option<PathBuf>,
     /// Print JSON.
     #[arg(long)]
@@ -302,132 +296,12 @@ pub(crate) struct WhyMissArgs {
 }
 
 /// Benchmarks.
+#[cfg(feature = "lab")]
 #[derive(Subcommand, Debug)]
 pub(crate) enum BenchCommand {
-    /// Agents (lead, sub-agents, tools, pauses) on fresh nodes, per policy and load.
-    Agents(BenchAgents),
-    /// A trace or generated agents, on a simulated cluster or on running nodes, per policy and load.
-    Replay(Box<crate::replay::Replay>),
-    /// The hit rate of each eviction policy on a trace, beside the best possible.
-    Retention(crate::retention::Args),
-    /// The NVMe tier beside fio and RocksDB BlobDB, in turns on one file system.
-    Store(BenchStore),
-    /// What a request costs: CPU time and latency, local and with a hop, short and in long sessions.
-    Frontend(BenchFrontend),
+    #[command(flatten)]
+    Lab(lab::Bench),
     /// A process that only reads requests and answers: what the frontend is measured beside.
     #[command(hide = true)]
     Echo,
-}
-
-/// Options of `bench frontend`.
-#[derive(Args, Debug)]
-pub(crate) struct BenchFrontend {
-    /// Short requests at once, one run each.
-    #[arg(long, value_delimiter = ',', value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
-    pub(crate) concurrency: Option<Vec<u32>>,
-    /// Short requests per run.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
-    pub(crate) requests: Option<u64>,
-    /// Tokens of the sessions' histories, one session each.
-    #[arg(long, value_delimiter = ',', value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1_000..=200_000))]
-    pub(crate) history: Option<Vec<u32>>,
-    /// Measured turns of a session.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub(crate) turns: Option<u32>,
-    /// Requests to send before measuring memory; 0 skips the measurement.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(0..=100_000_000))]
-    pub(crate) memory_requests: Option<u64>,
-    /// Streams to abandon before measuring memory again.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(0..=10_000_000))]
-    pub(crate) abandoned: Option<u64>,
-    /// Also measure the short requests of this other dynamo-node binary, and give the ratio.
-    #[arg(long, value_name = "FILE", value_parser = path())]
-    pub(crate) beside: Option<PathBuf>,
-    /// A rough run that takes seconds.
-    #[arg(long)]
-    pub(crate) quick: bool,
-    /// Print JSON.
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-/// Options of `bench store`.
-#[derive(Args, Debug)]
-pub(crate) struct BenchStore {
-    /// A folder on the file system to measure; the test files are removed afterwards.
-    #[arg(long, default_value = ".", value_name = "DIR", value_parser = path())]
-    pub(crate) dir: PathBuf,
-    /// Sizes of the values in KiB, one run each.
-    #[arg(long, value_delimiter = ',', default_value = "64,1024,4096", value_name = "KIB")]
-    pub(crate) kib: Vec<u64>,
-    /// MiB written per size, store and round.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=65_536))]
-    pub(crate) mib: u64,
-    /// Rounds; the stores take turns in each.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub(crate) rounds: u32,
-    /// Threads per store.
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
-    pub(crate) threads: u32,
-    /// Records of the restart and look-up figures.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..=50_000_000))]
-    pub(crate) records: u32,
-    /// Print JSON.
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-/// Options of `bench agents`.
-#[derive(Args, Debug)]
-pub(crate) struct BenchAgents {
-    /// Agent sessions at once, one run each.
-    #[arg(long, value_delimiter = ',', default_value = "1,8")]
-    pub(crate) sessions: Vec<u32>,
-    /// Policies, one run each.
-    #[arg(long, value_delimiter = ',', default_value = "round-robin,kv")]
-    pub(crate) policy: Vec<String>,
-    /// Nodes per run.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=16))]
-    pub(crate) nodes: u32,
-    /// Model of every node.
-    #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH", value_parser = model())]
-    pub(crate) model: Option<String>,
-    /// Turns of each lead agent.
-    #[arg(long, default_value_t = 4)]
-    pub(crate) turns: u32,
-    /// Seed of the agents' words and pauses.
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
-    /// Print JSON.
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-/// Options of `sim`.
-#[derive(Args, Debug)]
-pub(crate) struct SimArgs {
-    /// Nodes, instead of the scenario's.
-    #[arg(long, value_name = "N")]
-    pub(crate) nodes: Option<u32>,
-    /// Virtual seconds with load and faults, instead of the scenario's.
-    #[arg(long, value_name = "N")]
-    pub(crate) seconds: Option<u32>,
-    /// Random seed.
-    #[arg(long, default_value_t = 1, value_name = "S")]
-    pub(crate) seed: u64,
-    /// Number of seeds, starting at --seed.
-    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) seeds: u64,
-    /// Scenario (TOML); without it one is drawn from the seed.
-    #[arg(long, value_name = "FILE", value_parser = path())]
-    pub(crate) scenario: Option<PathBuf>,
-    /// Recorded load (JSON lines), instead of generated agents.
-    #[arg(long, value_name = "FILE", value_parser = path())]
-    pub(crate) trace: Option<PathBuf>,
-    /// Placement policy, instead of the scenario's.
-    #[arg(long, value_name = "P")]
-    pub(crate) policy: Option<String>,
-    /// Print JSON: one report per line.
-    #[arg(long)]
-    pub(crate) json: bool,
 }

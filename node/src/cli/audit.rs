@@ -3,8 +3,8 @@
 use crate::audit::chain::{Check, Head};
 use crate::cli::args::{ClientArgs, StatusArgs};
 use crate::cli::client::{call, cell, items};
-use crate::error::CliError;
-use crate::print::{print, table};
+use common::CliError;
+use common::print::{print, table};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
@@ -25,7 +25,7 @@ pub(crate) enum Command {
     /// Check that no entry was changed, removed or moved.
     Verify {
         /// An export to check instead of the node's log.
-        #[arg(value_parser = crate::cli::args::path())]
+        #[arg(value_parser = common::files::path_argument())]
         file: Option<PathBuf>,
         #[command(flatten)]
         output: StatusArgs,
@@ -93,7 +93,7 @@ async fn verify(file: Option<PathBuf>, output: &StatusArgs) -> Result<(), CliErr
         let unreadable = |error| {
             CliError::usage(format!("cannot read {}: {error}", file.display()), "check the path")
         };
-        let bytes = crate::files::read(&file, EXPORT_MAX).map_err(unreadable)?;
+        let bytes = common::files::read(&file, EXPORT_MAX).map_err(unreadable)?;
         let text = String::from_utf8_lossy(&bytes);
         text.lines()
             .map(str::trim)
@@ -120,7 +120,7 @@ async fn retention(output: &StatusArgs) -> Result<(), CliError> {
     print(if output.json {
         format!("{report:#}")
     } else {
-        table(&keys, rows) + &crate::cli::blocks::caveats(&report)
+        table(&keys, rows, 0..0) + &crate::cli::blocks::caveats(&report)
     });
     if items(&report["tenants"]).any(|tenant| tenant["violations"] != 0) {
         let help =

@@ -3,8 +3,8 @@
 use crate::admin::blocks::Which;
 use crate::cli::args::StatusArgs;
 use crate::cli::client::{call, cell, items, with_query};
-use crate::error::CliError;
-use crate::print::{print, table};
+use common::CliError;
+use common::print::{print, table};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,7 +74,7 @@ fn sessions(answer: &Value) -> String {
         let numbers = [tokens].into_iter().chain(blocks).map(|number| number.to_string());
         owner.into_iter().chain(numbers).chain([Vec::from_iter(nodes).join(",")]).collect()
     });
-    table(&["tenant", "session", "tokens", "gpu", "dram", "nvme", "pinned", "nodes"], rows)
+    table(&["tenant", "session", "tokens", "gpu", "dram", "nvme", "pinned", "nodes"], rows, 0..0)
         + "\n(gpu, dram, nvme and pinned count blocks; shared ones are listed under the first sender; - is no session)"
 }
 
@@ -86,7 +86,7 @@ fn details(answer: &Value) -> String {
     let row = |row: &Value| {
         keys.map(|key| if key == "node" { short(&row[key]) } else { cell(&row[key]) }).into()
     };
-    table(&keys, items(&answer["rows"]).map(row))
+    table(&keys, items(&answer["rows"]).map(row), 0..0)
 }
 
 fn pinned(answer: &Value) -> String {

@@ -1,10 +1,10 @@
 //! The verbs that ask a running node over HTTP.
 
-use crate::address;
 use crate::cli::args::{ClientArgs, DrainArgs, StatusArgs, TokenArgs, WhyMissArgs};
-use crate::error::CliError;
-use crate::files::{self, write_secret};
-use crate::print::print;
+use common::CliError;
+use common::address;
+use common::files::{self, write_secret};
+use common::print::print;
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -14,31 +14,6 @@ use std::time::Duration;
 const REQUEST_MAX: u64 = 256 << 20;
 const CHECK_NODE: &str =
     "check that --node names the node's HTTP listener, or its admin listener if it has one";
-
-fn read_key(file: &Path) -> Result<zeroize::Zeroizing<String>, CliError> {
-    let help = "name a file that holds the key and nothing else";
-    match files::read_secret(file) {
-        Ok(key) if !key.contains(char::is_control) => Ok(key),
-        Ok(_) => Err(CliError::new(format!("{} has more than one line", file.display()), help)),
-        Err(error) => Err(CliError::new(format!("cannot read {}: {error}", file.display()), help)),
-    }
-}
-
-/// A client for nodes, which sends the key in this file with every request.
-pub(crate) fn http(key_file: Option<&Path>) -> Result<reqwest::Client, CliError> {
-    let mut headers = reqwest::header::HeaderMap::new();
-    if let Some(file) = key_file {
-        let bearer = zeroize::Zeroizing::new(format!("Bearer {}", read_key(file)?.as_str()));
-        let mut value = reqwest::header::HeaderValue::from_str(&bearer)
-            .map_err(|error| CliError::new(error, "check the key file"))?;
-        value.set_sensitive(true);
-        headers.insert(reqwest::header::AUTHORIZATION, value);
-    }
-    load::client::plain_http()
-        .default_headers(headers)
-        .build()
-        .map_err(|error| CliError::new(error, CHECK_NODE))
-}
 
 /// A path with those of the fields that are set as its query.
 pub(crate) fn with_query(path: &str, fields: &Value) -> String {
@@ -71,7 +46,7 @@ async fn send(
         .map_err(|why| CliError::new(format!("--node is not an address: {why}"), CHECK_NODE))?;
     url.set_query(query);
     let node = url.origin().ascii_serialization();
-    let client = http(args.admin_key_file.as_deref())?;
+    let client = common::http::with_key(args.admin_key_file.as_deref())?;
     let mut request = client.request(method, url).timeout(Duration::from_secs(10));
     if let Some(body) = &body {
         request = request.json(body);

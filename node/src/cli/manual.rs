@@ -1,10 +1,10 @@
 //! Reference material that the binary carries: shell completions, man pages, the configuration keys.
 
 use crate::cli::args::Cli;
-use crate::error::CliError;
-use crate::print::print;
 use clap::CommandFactory;
 use clap_complete::Shell;
+use common::CliError;
+use common::print::print;
 use std::path::Path;
 
 /// `dynamo-node config`

@@ -1,9 +1,9 @@
 //! Two processes on copies of one data folder. The later one stops and marks its folder, so that a
 //! supervisor's restarts do not bring it back.
 
-use crate::error::CliError;
-use crate::files::read_text;
 use crate::node::Node;
+use common::CliError;
+use common::files::read_text;
 use protocol::event::Contact;
 use protocol::id::Incarnation;
 use std::path::Path;

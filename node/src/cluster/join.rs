@@ -1,9 +1,9 @@
 //! How a user names a member to join through, and hands over a token.
 
-use crate::address::{self, Address, CLUSTER_PORT, HTTP_PORT};
 use crate::cli::args::JoinArgs;
-use crate::error::CliError;
-use crate::files::{read_text, unquote};
+use common::CliError;
+use common::address::{self, Address, CLUSTER_PORT, HTTP_PORT};
+use common::files::{read_text, unquote};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use protocol::trust::JoinToken;
@@ -47,7 +47,7 @@ pub(crate) async fn resolve(peer: &str) -> Result<Vec<SocketAddr>, CliError> {
 }
 
 async fn speaks_http(address: &str) -> bool {
-    let client = load::client::plain_http().redirect(reqwest::redirect::Policy::none());
+    let client = common::http::plain().redirect(reqwest::redirect::Policy::none());
     match (client.timeout(Duration::from_secs(3)).build(), address::http_url(address, "/live")) {
         (Ok(client), Ok(url)) => client.get(url).send().await.is_ok(),
         _ => false,
@@ -77,7 +77,7 @@ pub(crate) fn token(args: &JoinArgs) -> Result<JoinToken, CliError> {
     let text = match (&args.token_file, std::env::var("DYNAMO_JOIN_TOKEN")) {
         (Some(file), _) => read_text(file).map_err(|error| {
             CliError::usage(
-                format!("cannot read the token file {}: {error}", crate::files::shown(file)),
+                format!("cannot read the token file {}: {error}", common::files::shown(file)),
                 help,
             )
         })?,

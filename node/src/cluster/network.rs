@@ -5,7 +5,7 @@
 //! Direct frames go as exchanges, one in flight per peer, so that they arrive in
 //! order and a slow peer holds back its own queue only.
 
-use crate::error::CliError;
+use common::CliError;
 use futures::StreamExt;
 use libp2p::gossipsub::{self, IdentTopic, MessageAuthenticity};
 use libp2p::multiaddr::Protocol;

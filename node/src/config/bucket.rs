@@ -1,6 +1,6 @@
 //! `[bucket]`: the object store, and the client for it.
 
-use crate::error::CliError;
+use common::CliError;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreScheme, RetryConfig};
 use serde::Deserialize;
@@ -53,7 +53,7 @@ impl BucketConfig {
         }
         let folder = self.url.strip_prefix("file://").unwrap_or(&self.url);
         if !folder.contains("://") {
-            let folder = crate::files::expand(folder.as_ref());
+            let folder = common::files::expand(folder.as_ref());
             std::fs::create_dir_all(&folder)
                 .map_err(|error| format!("{}: {error}", folder.display()))?;
             let store = object_store::local::LocalFileSystem::new_with_prefix(folder)?;

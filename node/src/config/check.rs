@@ -1,7 +1,7 @@
 //! What a configuration must satisfy beyond its types.
 
 use super::Config;
-use crate::error::CliError;
+use common::CliError;
 use std::net::SocketAddr;
 
 impl Config {

@@ -3,7 +3,7 @@
 use super::MockSettings;
 use super::server::ServerSettings;
 use crate::cli::args::NodeArgs;
-use crate::error::CliError;
+use common::CliError;
 use engine::GuestKind;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{MapAccess, SeqAccess, Visitor};

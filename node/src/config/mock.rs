@@ -1,6 +1,6 @@
 //! `[engine.mock]`: settings of the mock engine.
 
-use crate::error::CliError;
+use common::CliError;
 use engine::Timing;
 use serde::Deserialize;
 use std::path::PathBuf;

@@ -1,6 +1,7 @@
 //! `[placement]`
 
-use crate::error::CliError;
+use common::CliError;
+use policy::Spec;
 use protocol::plan::Needs;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -37,25 +38,6 @@ impl Default for PlacementConfig {
             classes: BTreeMap::new(),
             shares: BTreeMap::new(),
         }
-    }
-}
-
-/// What a policy's name means.
-pub(crate) struct Spec<'a> {
-    /// Beside a Python policy, the one that prices and that decides when the other does not.
-    pub(crate) built_in: router::Policy,
-    /// `module.Class`
-    pub(crate) python: Option<&'a str>,
-}
-
-impl<'a> Spec<'a> {
-    pub(crate) fn parse(name: &'a str) -> Result<Self, CliError> {
-        let python = name.strip_prefix("python:");
-        let built_in = python.map_or_else(|| name.parse(), |_| Ok(router::Policy::KV));
-        let built_in = built_in.map_err(|error| {
-            CliError::usage(error.to_string(), "choose one of these, or python:module.Class")
-        })?;
-        Ok(Self { built_in, python })
     }
 }
 

@@ -1,8 +1,8 @@
 //! `[engine.server]`: settings for vLLM, SGLang or another server.
 
 use super::{EngineConfig, Kind};
-use crate::error::CliError;
-use crate::files::unquote;
+use common::CliError;
+use common::files::unquote;
 use engine::GuestKind;
 use reqwest::Url;
 use serde::Deserialize;

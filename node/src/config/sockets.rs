@@ -1,6 +1,6 @@
 //! Reads the configuration's addresses with [`address::socket`].
 
-use crate::address;
+use common::address;
 use serde::de::{Deserialize, Deserializer, Error};
 use std::net::SocketAddr;
 use toml::Value;

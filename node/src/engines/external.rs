@@ -6,8 +6,8 @@ use crate::config::EngineConfig;
 use crate::engines::models;
 use crate::engines::restart::{EVENTS_MAX, Started, Starter};
 use crate::engines::start::{Context, Loaded};
-use crate::error::CliError;
-use crate::files;
+use common::CliError;
+use common::files;
 use engine::{
     Endpoint, Guest, GuestConfig, GuestKind, Launch, Launcher, Opened, Place, Server, ServerError,
     Settings,
@@ -33,10 +33,8 @@ const KV_TOKENS_MAX: u32 = 1 << 28;
 /// Servers close idle connections, uvicorn after 5 s; one that closes under a request would fail it.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-impl From<ServerError> for CliError {
-    fn from(error: ServerError) -> Self {
-        Self::new(error.message, error.help)
-    }
+fn server_error(error: ServerError) -> CliError {
+    CliError::new(error.message, error.help)
 }
 
 /// Starts the server or asks it what it serves, and reads that model's tokenizer. Slow, and blocking.
@@ -54,7 +52,7 @@ pub(crate) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
         connector: given.connector,
         stall,
     }));
-    let opened = Handle::current().block_on(launcher.open_first())?;
+    let opened = Handle::current().block_on(launcher.open_first()).map_err(server_error)?;
     let server = &opened.server;
     let name =
         if config.served_name.is_empty() { &server.model } else { &config.served_name }.clone();
@@ -123,7 +121,7 @@ pub(crate) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
         let id = opened.server.model.clone();
         let started = guest(opened, &model, &settings)?;
         let starter: Starter = Arc::new(move || {
-            let opened = Handle::current().block_on(launcher.open())?;
+            let opened = Handle::current().block_on(launcher.open()).map_err(server_error)?;
             if opened.server.model != id {
                 let message = format!("the server now has {} instead of {id}", opened.server.model);
                 return Err(CliError::new(message, "restart the node"));

@@ -4,8 +4,8 @@ mod environment;
 
 use crate::clock::Clock;
 use crate::config::{EngineConfig, LogConfig};
-use crate::error::CliError;
-use crate::files::expand;
+use common::CliError;
+use common::files::expand;
 use frontend::Format;
 use model::{Date, Model, ModelError, ModelText, OpenOptions, SplitName, hub};
 use std::ffi::OsString;
@@ -221,13 +221,6 @@ fn unreadable(path: &Path, on_hub: Option<&hub::Name>, error: &ModelError) -> Cl
     CliError::new(format!("{}: {error}", path.display()), help)
 }
 
-impl From<hub::HubError> for CliError {
-    fn from(error: hub::HubError) -> Self {
-        let hub::HubError { message, help, usage } = error;
-        if usage { Self::usage(message, help) } else { Self::new(message, help) }
-    }
-}
-
 /// `dynamo-node pull`: downloads a model, checks it and prints its path.
 pub(crate) async fn pull(name: Option<String>) -> Result<(), CliError> {
     crate::logging::start(&LogConfig::default())?;
@@ -237,7 +230,7 @@ pub(crate) async fn pull(name: Option<String>) -> Result<(), CliError> {
         if let Some(name) = &on_hub {
             path = environment::hub().repair(name, path)?;
         }
-        read(&path, on_hub.as_ref()).map(|_| crate::print::print(path.display()))
+        read(&path, on_hub.as_ref()).map(|_| common::print::print(path.display()))
     });
     pulled.await.map_err(|error| CliError::new(error, BUG))?
 }

@@ -2,7 +2,7 @@
 
 use crate::clock::Clock;
 use crate::config::{Config, NvmeSize};
-use crate::error::CliError;
+use common::CliError;
 use kernels::Pool;
 use protocol::block::StorageNamespace;
 use protocol::disk::DiskEvent;

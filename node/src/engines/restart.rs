@@ -3,8 +3,8 @@
 
 use crate::engines::queue::Queue;
 use crate::engines::table::EngineInstance;
-use crate::error::CliError;
 use crate::node::Node;
+use common::CliError;
 use engine::{Engine, Health};
 use protocol::event::EngineLoad;
 use protocol::id::EngineId;

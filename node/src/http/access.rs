@@ -3,12 +3,12 @@
 //! Any web page can make a browser send requests to loopback. Such a request has the page's
 //! `Origin` or, after DNS rebinding, its `Host`, so a loopback listener checks both.
 
-use crate::address::Address;
 use crate::config::HttpConfig;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use common::address::Address;
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ impl TryFrom<String> for OriginPattern {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let text = crate::files::unquote(&text);
+        let text = common::files::unquote(&text);
         if text == "*" {
             return Ok(Self::Any);
         }

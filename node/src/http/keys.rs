@@ -1,8 +1,8 @@
 //! The file of tenants and their API keys.
 
-use crate::error::CliError;
-use crate::files::{lookalike_hint, read_text};
 use crate::http::reread::{self, check_owner_only};
+use common::CliError;
+use common::files::{lookalike_hint, read_text};
 use frontend::{KeyError, Keys, TenantSpec};
 use serde::Deserialize;
 use std::num::NonZeroU32;

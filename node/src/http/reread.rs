@@ -1,6 +1,6 @@
 //! Files that are read again when they change.
 
-use crate::error::CliError;
+use common::CliError;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub(crate) fn check_owner_only(path: &Path, what: &str) -> Result<(), CliError> 
             format!("chmod 600 {at}"),
         )),
         Err(error) => Err(CliError::new(
-            format!("cannot read {what} in {}: {error}", crate::files::shown(path)),
+            format!("cannot read {what} in {}: {error}", common::files::shown(path)),
             "check that the file exists and is readable",
         )),
     }

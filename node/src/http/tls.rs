@@ -1,9 +1,9 @@
 //! TLS of the API listener: a certificate that is read again when it changes.
 
-use crate::error::CliError;
-use crate::files;
 use crate::http::reread::{check_owner_only, watch};
 use arc_swap::ArcSwap;
+use common::CliError;
+use common::files;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;

@@ -114,7 +114,7 @@ impl Cluster for View {
     }
 
     fn fresh_id(&self) -> u128 {
-        crate::startup::entropy::<16>().map_or(0, u128::from_le_bytes)
+        common::entropy::<16>().map_or(0, u128::from_le_bytes)
     }
 }
 

@@ -10,13 +10,14 @@ use crate::clock::Clock;
 use crate::cluster::membership::{KnownMember, Membership, Roster};
 use crate::cluster::network;
 use crate::cluster::reconnect::Search;
-use crate::config::{Kind, Spec};
+use crate::config::Kind;
 use crate::engines::restart::{Started, Starter};
 use crate::engines::table::Engines;
-use crate::error::CliError;
-use crate::files::{read_secret, write_secret};
 use crate::http::Listeners;
 use crate::node::Node;
+use common::CliError;
+use common::files::{read_secret, write_secret};
+use policy::Spec;
 use protocol::block::StorageId;
 use protocol::machine::Machine;
 use protocol::op::EngineSpec;
@@ -234,8 +235,15 @@ pub(super) async fn run(
         &membership.salt_root.1,
         home.keypair.clone(),
     )?;
-    let python =
-        crate::python::Policy::start(&home.config.placement, &home.config.node.data_dir).await?;
+    let placement = &home.config.placement;
+    let within = Duration::from_millis(placement.python_timeout_ms);
+    let python = policy::Policy::start(
+        &placement.policy,
+        &placement.python,
+        within,
+        &home.config.node.data_dir,
+    )
+    .await?;
     let listeners = Listeners::bind(&home.config.http)?;
     listeners.warn_of_unknown_tenants(&home.config);
     let host = Arc::new(NodeHost::new());

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 /// A shell command that asks `model` at the listener bound to `address`.
 pub(super) fn curl(http: &HttpConfig, mut address: SocketAddr, model: &str) -> String {
-    address.set_ip(crate::address::connectable(address.ip()));
+    address.set_ip(common::address::connectable(address.ip()));
     let messages = [json!({"role": "user", "content": "Why is the sky blue?"})];
     let body = json!({"model": model, "messages": messages, "max_tokens": 48, "temperature": 0});
     let body = body.to_string().replace('\'', r"'\''");

@@ -317,7 +317,7 @@ pub(crate) fn entry_only() -> NodeOptions {
 
 /// An HTTP client that takes no proxy from the environment.
 pub(crate) fn http() -> reqwest::Client {
-    load::client::plain_http().timeout(PATIENCE).build().unwrap()
+    common::http::plain().timeout(PATIENCE).build().unwrap()
 }
 
 /// Threads that keep cores busy until dropped.

@@ -3,7 +3,7 @@
 
 use crate::actors::dispatch::Dispatcher;
 use crate::clock::Clock;
-use crate::error::CliError;
+use common::CliError;
 use protocol::state::{Record, RecordId};
 use protocol::time::Span;
 use protocol::trust::UnixTime;

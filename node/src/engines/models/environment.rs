@@ -1,6 +1,6 @@
 //! The hub that the environment names, read as the hub's own tools read it.
 
-use crate::files::{expand, read_secret, unquote};
+use common::files::{expand, read_secret, unquote};
 use model::hub::Hub;
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;

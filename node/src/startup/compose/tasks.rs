@@ -9,9 +9,9 @@ use crate::cluster::duplicate;
 use crate::cluster::network;
 use crate::cluster::reconnect::Search;
 use crate::engines::restart::{Started, Starter};
-use crate::error::CliError;
 use crate::node::Node;
 use crate::startup::put;
+use common::CliError;
 use protocol::event::MemberState;
 use protocol::id::{Incarnation, NodeId};
 use protocol::trust::MemberCert;
@@ -248,7 +248,7 @@ fn jump_past(node: &Arc<Node>, counter: u64) {
         return node.fail(fault);
     }
     let fault = match node.records.raise_incarnation(counter) {
-        Ok(()) => CliError::begin_again(format!(
+        Ok(()) => CliError::restart(format!(
             "the cluster has seen boot {counter} of this node, from a later state or a copy of its data folder"
         )),
         Err(error) => CliError::new(error, "check the disk of the data folder"),

@@ -1,18 +1,46 @@
 //! `sim`: simulated clusters. Measures the wall time, which the simulated world must not know.
 
-use crate::cli::args::SimArgs;
-use crate::error::CliError;
-use crate::files;
-use crate::print::print;
+use common::CliError;
+use common::files::{self, path_argument};
+use common::print::print;
 use sim::{Options, Report, Scenario, Trace, run, shrink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 /// Bytes of a trace, unpacked.
 const TRACE_MAX: u64 = 2 << 30;
 
+/// Options of `sim`.
+#[derive(clap::Args, Debug)]
+pub struct SimArgs {
+    /// Nodes, instead of the scenario's.
+    #[arg(long, value_name = "N")]
+    nodes: Option<u32>,
+    /// Virtual seconds with load and faults, instead of the scenario's.
+    #[arg(long, value_name = "N")]
+    seconds: Option<u32>,
+    /// Random seed.
+    #[arg(long, default_value_t = 1, value_name = "S")]
+    seed: u64,
+    /// Number of seeds, starting at --seed.
+    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    seeds: u64,
+    /// Scenario (TOML); without it one is drawn from the seed.
+    #[arg(long, value_name = "FILE", value_parser = path_argument())]
+    scenario: Option<PathBuf>,
+    /// Recorded load (JSON lines), instead of generated agents.
+    #[arg(long, value_name = "FILE", value_parser = path_argument())]
+    trace: Option<PathBuf>,
+    /// Placement policy, instead of the scenario's.
+    #[arg(long, value_name = "P")]
+    policy: Option<String>,
+    /// Print JSON: one report per line.
+    #[arg(long)]
+    json: bool,
+}
+
 /// Runs the seeds and prints the reports; fails when a checker found something.
-pub(crate) fn simulate(args: &SimArgs) -> Result<(), CliError> {
+pub fn simulate(args: &SimArgs) -> Result<(), CliError> {
     let trace = args.trace.as_deref().map(read_trace).transpose()?;
     let given = args.scenario.as_deref().map(read_scenario).transpose()?;
     let options = Options { trace: trace.as_ref(), ..Options::default() };

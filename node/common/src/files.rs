@@ -1,6 +1,7 @@
 //! Files that the user names: their paths, their encodings and the secrets in them.
 
-use crate::error::CliError;
+use crate::CliError;
+use clap::builder::{PathBufValueParser, StringValueParser, TypedValueParser};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -8,13 +9,13 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 /// Largest configuration, scenario, key or token file.
-pub(crate) const TEXT_MAX: u64 = 4 << 20;
+pub const TEXT_MAX: u64 = 4 << 20;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Does what a shell would have done: drops quotes and spaces around a path, and expands a leading
 /// `~` and each `$VARIABLE`. A path that exists as written is kept, because release 7366b15 expanded
 /// nothing and may have put a node's identity there.
-pub(crate) fn expand(path: &Path) -> PathBuf {
+pub fn expand(path: &Path) -> PathBuf {
     let Some(text) = path.to_str().filter(|_| !path.exists()).map(unquote) else {
         return path.to_owned();
     };
@@ -40,12 +41,22 @@ pub(crate) fn expand(path: &Path) -> PathBuf {
 }
 
 /// [`expand`] for a model, which is a name or a path.
-pub(crate) fn expand_model(model: &str) -> String {
+pub fn expand_model(model: &str) -> String {
     expand(Path::new(model)).to_string_lossy().into_owned()
 }
 
+/// Reads an argument with [`expand`].
+pub fn path_argument() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|path| expand(&path))
+}
+
+/// Reads an argument with [`expand_model`].
+pub fn model_argument() -> impl TypedValueParser<Value = String> {
+    StringValueParser::new().map(|model| expand_model(&model))
+}
+
 /// A value without the spaces and quotes that copying, `echo` or an environment file left around it.
-pub(crate) fn unquote(text: &str) -> &str {
+pub fn unquote(text: &str) -> &str {
     let blank = |c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}');
     let text = text.trim_matches(blank);
     let quotes = [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’')];
@@ -55,7 +66,7 @@ pub(crate) fn unquote(text: &str) -> &str {
 }
 
 /// A text file of at most `most` bytes, unpacked if it is gzipped and passed through [`to_utf8`].
-pub(crate) fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+pub fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     // Secrets are not left behind in buffers that grew.
     let length = file.metadata().map_or(0, |meta| meta.len()).min(most) + 1;
@@ -77,7 +88,7 @@ pub(crate) fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
 
 /// Converts UTF-16, which PowerShell writes, and drops byte order marks at the start of every line,
 /// where joined files have them.
-pub(crate) fn to_utf8(bytes: Vec<u8>) -> io::Result<Vec<u8>> {
+pub fn to_utf8(bytes: Vec<u8>) -> io::Result<Vec<u8>> {
     let mut bytes = model::without_bom(bytes);
     if bytes.contains(&0) {
         return Err(invalid("it is neither UTF-8 nor UTF-16 text; save it as UTF-8".into()));
@@ -101,7 +112,7 @@ fn invalid(why: String) -> io::Error {
 }
 
 /// [`read`] for a small file that must be valid text.
-pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+pub fn read_text(path: &Path) -> io::Result<String> {
     String::from_utf8(read(path, TEXT_MAX)?).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = valid.split(|byte| *byte == b'\n').count();
@@ -111,7 +122,7 @@ pub(crate) fn read_text(path: &Path) -> io::Result<String> {
 
 /// What to add to a parser's message about `line` (from 1), if it has a character that only looks
 /// right, as text copied from a web page does.
-pub(crate) fn lookalike_hint(text: &str, line: usize) -> &'static str {
+pub fn lookalike_hint(text: &str, line: usize) -> &'static str {
     match text.lines().nth(line - 1).unwrap_or_default() {
         line if line.contains(['\u{a0}', '\u{200b}']) => {
             " (the line has a no-break or zero-width space; retype it)"
@@ -124,7 +135,7 @@ pub(crate) fn lookalike_hint(text: &str, line: usize) -> &'static str {
 }
 
 /// A path for a message, unless it is a secret that was given in place of its file.
-pub(crate) fn shown(path: &Path) -> String {
+pub fn shown(path: &Path) -> String {
     let text = path.to_string_lossy();
     let secret = text.starts_with("dn1-")
         || text.starts_with("sk-")
@@ -138,12 +149,12 @@ pub(crate) fn shown(path: &Path) -> String {
 }
 
 /// The one key or token in a file.
-pub(crate) fn read_secret(path: &Path) -> io::Result<Zeroizing<String>> {
+pub fn read_secret(path: &Path) -> io::Result<Zeroizing<String>> {
     Ok(Zeroizing::new(unquote(&Zeroizing::new(read_text(path)?)).to_owned()))
 }
 
 /// Writes a secret as one line into a file of mode 0600. Without `replace` the file must not exist.
-pub(crate) fn write_secret(path: &Path, secret: &str, replace: bool) -> Result<(), CliError> {
+pub fn write_secret(path: &Path, secret: &str, replace: bool) -> Result<(), CliError> {
     let fault = |error: std::io::Error| {
         CliError::new(
             format!("cannot write {}: {error}", path.display()),

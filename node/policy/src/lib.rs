@@ -1,8 +1,9 @@
 //! A placement policy in Python. It runs as a child process and is asked over its standard input, one
 //! line of JSON at a time. Whenever it gives no usable answer in time, the built-in policy decides.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)] // does I/O
 
-use crate::config::{PlacementConfig, Spec};
-use crate::error::CliError;
+use common::CliError;
+use parking_lot::Mutex;
 use protocol::id::Target;
 use protocol::time::Span;
 use router::external::{Outcome, Question};
@@ -11,8 +12,8 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout, Command};
@@ -28,12 +29,32 @@ const STARTS_WITHIN: Duration = Duration::from_secs(120);
 /// A child that is so much later than its timeout hangs, and is restarted.
 const HANGS_AFTER: Duration = Duration::from_secs(2);
 
+/// What a policy's name means.
+pub struct Spec<'a> {
+    /// Beside a Python policy, the one that prices and that decides when the other does not.
+    pub built_in: router::Policy,
+    /// `module.Class`
+    pub python: Option<&'a str>,
+}
+
+impl<'a> Spec<'a> {
+    /// Reads a name as `--policy` takes it.
+    pub fn parse(name: &'a str) -> Result<Self, CliError> {
+        let python = name.strip_prefix("python:");
+        let built_in = python.map_or_else(|| name.parse(), |_| Ok(router::Policy::KV));
+        let built_in = built_in.map_err(|error| {
+            CliError::usage(error.to_string(), "choose one of these, or python:module.Class")
+        })?;
+        Ok(Self { built_in, python })
+    }
+}
+
 /// A line for the child, and who waits for the answer.
-type Letter = (String, Option<oneshot::Sender<Option<usize>>>);
+type Message = (String, Option<oneshot::Sender<Option<usize>>>);
 
 /// The child ends when this is dropped.
-pub(crate) struct Policy {
-    letters: mpsc::Sender<Letter>,
+pub struct Policy {
+    messages: mpsc::Sender<Message>,
     within: Duration,
     faults: Arc<Faults>,
 }
@@ -48,7 +69,7 @@ struct Faults {
 impl Faults {
     /// Logs each kind of fault once.
     fn name(&self, kind: &'static str, detail: &str) {
-        if self.named.lock().unwrap_or_else(PoisonError::into_inner).insert(kind) {
+        if self.named.lock().insert(kind) {
             tracing::warn!(detail, "the Python policy {kind}; `kv` places requests when it does");
         }
     }
@@ -108,11 +129,11 @@ impl Child {
     }
 }
 
-/// Passes letters to the child, and replaces it when it crashes or hangs.
+/// Passes messages to the child, and replaces it when it crashes or hangs.
 async fn supervise(
     launch: Launch,
     first: Child,
-    mut letters: mpsc::Receiver<Letter>,
+    mut messages: mpsc::Receiver<Message>,
     within: Duration,
     faults: Arc<Faults>,
 ) {
@@ -120,7 +141,7 @@ async fn supervise(
     loop {
         let began = Instant::now();
         while let Ok(running) = &mut child {
-            let Some((line, caller)) = letters.recv().await else { return };
+            let Some((line, caller)) = messages.recv().await else { return };
             if caller.as_ref().is_some_and(oneshot::Sender::is_closed) {
                 continue;
             }
@@ -139,18 +160,21 @@ async fn supervise(
         // Meanwhile nobody waits for it.
         child = tokio::select! {
             child = restart => child,
-            () = async { while letters.recv().await.is_some() {} } => return,
+            () = async { while messages.recv().await.is_some() {} } => return,
         };
     }
 }
 
 impl Policy {
-    /// Starts the policy, if the configuration names one in Python. The package goes below `folder`.
-    pub(crate) async fn start(
-        config: &PlacementConfig,
+    /// Starts the policy of this name with the interpreter `python`, if it is one in Python. A request
+    /// waits for its choice so long. The package goes below `folder`.
+    pub async fn start(
+        name: &str,
+        python: &str,
+        within: Duration,
         folder: &Path,
     ) -> Result<Option<Self>, CliError> {
-        let Some(class) = Spec::parse(&config.policy)?.python else { return Ok(None) };
+        let Some(class) = Spec::parse(name)?.python else { return Ok(None) };
         let path =
             engine::python::install(folder, std::env::var_os("PYTHONPATH")).map_err(|error| {
                 CliError::new(
@@ -158,7 +182,7 @@ impl Policy {
                     "check the folder and its disk",
                 )
             })?;
-        let launch = Launch { python: config.python.clone(), class: class.to_owned(), path };
+        let launch = Launch { python: python.to_owned(), class: class.to_owned(), path };
         let child = launch.start().await.map_err(|why| {
             CliError::usage(
                 format!("the policy {class} does not start: {why}"),
@@ -166,10 +190,9 @@ impl Policy {
                  and set placement.python to Python 3.10 or later",
             )
         })?;
-        let ((letters, inbox), faults) = (mpsc::channel(WAITING_MAX), Arc::<Faults>::default());
-        let within = Duration::from_millis(config.python_timeout_ms);
+        let ((messages, inbox), faults) = (mpsc::channel(WAITING_MAX), Arc::<Faults>::default());
         tokio::spawn(supervise(launch, child, inbox, within, faults.clone()));
-        Ok(Some(Self { letters, within, faults }))
+        Ok(Some(Self { messages, within, faults }))
     }
 
     fn send(
@@ -178,12 +201,12 @@ impl Policy {
         caller: Option<oneshot::Sender<Option<usize>>>,
     ) {
         if let Ok(line) = serde_json::to_string(message) {
-            let _full = self.letters.try_send((line + "\n", caller));
+            let _full = self.messages.try_send((line + "\n", caller));
         }
     }
 
     /// Where it wants a request; `None` leaves that to the built-in policy.
-    pub(crate) async fn choose(&self, question: &Question) -> Option<Target> {
+    pub async fn choose(&self, question: &Question) -> Option<Target> {
         let (caller, answer) = oneshot::channel();
         self.send(question, Some(caller));
         match timeout(self.within, answer).await {
@@ -195,12 +218,13 @@ impl Policy {
         None
     }
 
-    pub(crate) fn observe(&self, outcome: &Outcome) {
+    /// Tells it how a request ended.
+    pub fn observe(&self, outcome: &Outcome) {
         self.send(outcome, None);
     }
 
     /// Requests for which it gave no usable answer in time.
-    pub(crate) fn fallbacks(&self) -> u64 {
+    pub fn fallbacks(&self) -> u64 {
         self.faults.fallbacks.load(Ordering::Relaxed)
     }
 }

@@ -1,15 +1,15 @@
 //! `bench retention`
 
-use crate::error::CliError;
-use crate::print::{print, table};
+use common::CliError;
+use common::print::{print, table};
 use serde_json::json;
 use std::path::PathBuf;
 
 /// Options of `bench retention`.
 #[derive(clap::Args, Debug)]
-pub(crate) struct Args {
+pub struct Args {
     /// JSON lines of requests (Mooncake) or of agent sessions; may be gzipped.
-    #[arg(long, value_name = "FILE", value_parser = crate::cli::args::path())]
+    #[arg(long, value_name = "FILE", value_parser = common::files::path_argument())]
     trace: PathBuf,
     /// Sizes of the cache.
     #[arg(
@@ -26,7 +26,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), CliError> {
-    let load = sim::Reuse::of(&crate::sim::read_trace(&args.trace)?).ok_or_else(|| {
+    let load = sim::Reuse::of(&crate::simulate::read_trace(&args.trace)?).ok_or_else(|| {
         CliError::usage(
             "the trace names no block of its prompts",
             "use one with hash_ids; CSV has none",
@@ -55,7 +55,7 @@ pub(crate) fn run(args: &Args) -> Result<(), CliError> {
             .chain(rates.iter().map(|rate| format!("{:.1}", rate * 100.0)))
             .collect()
     };
-    print(table(&[&["tokens"], &sim::Reuse::POLICIES[..]].concat(), sizes.iter().map(row)));
+    print(table(&[&["tokens"], &sim::Reuse::POLICIES[..]].concat(), sizes.iter().map(row), 0..0));
     print(format_args!(
         "Percent of blocks found; {:.1} in a cache without limit.",
         load.ceiling() * 100.0

@@ -1,13 +1,97 @@
 //! `bench agents`: fresh nodes per arm, agents over HTTP, one report. `bench store`: the NVMe tier
 //! beside others. `bench frontend`: what a request costs a node.
 
-use crate::cli::args::{BenchAgents, BenchFrontend, BenchStore};
-use crate::error::CliError;
-use crate::print::print;
+use common::CliError;
+use common::files::{model_argument, path_argument};
+use common::print::print;
 use load::bench::{BenchOptions, bench_agents};
 use load::frontend::{FrontendOptions, bench_frontend};
 use serde::Serialize;
 use std::path::PathBuf;
+
+/// Options of `bench frontend`.
+#[derive(clap::Args, Debug)]
+pub struct BenchFrontend {
+    /// Short requests at once, one run each.
+    #[arg(long, value_delimiter = ',', value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    concurrency: Option<Vec<u32>>,
+    /// Short requests per run.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    requests: Option<u64>,
+    /// Tokens of the sessions' histories, one session each.
+    #[arg(long, value_delimiter = ',', value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1_000..=200_000))]
+    history: Option<Vec<u32>>,
+    /// Measured turns of a session.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
+    turns: Option<u32>,
+    /// Requests to send before measuring memory; 0 skips the measurement.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(0..=100_000_000))]
+    memory_requests: Option<u64>,
+    /// Streams to abandon before measuring memory again.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(0..=10_000_000))]
+    abandoned: Option<u64>,
+    /// Also measure the short requests of this other dynamo-node binary, and give the ratio.
+    #[arg(long, value_name = "FILE", value_parser = path_argument())]
+    beside: Option<PathBuf>,
+    /// A rough run that takes seconds.
+    #[arg(long)]
+    quick: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Options of `bench store`.
+#[derive(clap::Args, Debug)]
+pub struct BenchStore {
+    /// A folder on the file system to measure; the test files are removed afterwards.
+    #[arg(long, default_value = ".", value_name = "DIR", value_parser = path_argument())]
+    dir: PathBuf,
+    /// Sizes of the values in KiB, one run each.
+    #[arg(long, value_delimiter = ',', default_value = "64,1024,4096", value_name = "KIB")]
+    kib: Vec<u64>,
+    /// MiB written per size, store and round.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=65_536))]
+    mib: u64,
+    /// Rounds; the stores take turns in each.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Threads per store.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
+    threads: u32,
+    /// Records of the restart and look-up figures.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..=50_000_000))]
+    records: u32,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Options of `bench agents`.
+#[derive(clap::Args, Debug)]
+pub struct BenchAgents {
+    /// Agent sessions at once, one run each.
+    #[arg(long, value_delimiter = ',', default_value = "1,8")]
+    sessions: Vec<u32>,
+    /// Policies, one run each.
+    #[arg(long, value_delimiter = ',', default_value = "round-robin,kv")]
+    policy: Vec<String>,
+    /// Nodes per run.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=16))]
+    nodes: u32,
+    /// Model of every node.
+    #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH", value_parser = model_argument())]
+    model: Option<String>,
+    /// Turns of each lead agent.
+    #[arg(long, default_value_t = 4)]
+    turns: u32,
+    /// Seed of the agents' words and pauses.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
 
 /// This program, to be started as a node.
 fn binary() -> Result<PathBuf, CliError> {
@@ -48,7 +132,7 @@ pub(crate) async fn frontend(args: &BenchFrontend) -> Result<(), CliError> {
 /// Runs the arms and prints the report.
 pub(crate) async fn agents(args: &BenchAgents) -> Result<(), CliError> {
     for policy in &args.policy {
-        crate::config::Spec::parse(policy)?;
+        policy::Spec::parse(policy)?;
     }
     let options = BenchOptions {
         sessions: args.sessions.clone(),

@@ -1,15 +1,14 @@
 //! `bench replay`: its options, and the runs that they mean.
 
-use crate::cli::args::path;
-use crate::config::{PlacementConfig, Spec};
-use crate::error::CliError;
-use crate::print::print;
-use crate::python;
-use crate::sim::{read_scenario, read_trace, unfit, warn_of_omissions};
+use crate::simulate::{read_scenario, read_trace, unfit, warn_of_omissions};
+use common::CliError;
+use common::files::path_argument;
+use common::print::print;
 use load::client::Client;
 use load::replay::live::Cluster;
 use load::replay::simulated::{Run, run_all};
 use load::replay::{Arm, Report, Slo, sweep};
+use policy::{Policy, Spec};
 use protocol::id::Target;
 use router::external::{Outcome, Question};
 use sim::{External, Player, Scenario, Trace};
@@ -20,19 +19,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-const AGENTS: &str = include_str!("../sim/scenarios/agents.toml");
+const AGENTS: &str = include_str!("../../sim/scenarios/agents.toml");
 /// Longest wait for one answer of a running node.
 const ANSWER_WITHIN: Duration = Duration::from_secs(600);
 
 /// Options of `bench replay`.
 #[derive(clap::Args, Debug)]
-pub(crate) struct Replay {
+pub struct Replay {
     /// JSON lines of requests (Mooncake) or of agent sessions, or Azure's CSV; may be gzipped. Without it
     /// the scenario's agents are generated.
-    #[arg(value_parser = path())]
+    #[arg(value_parser = path_argument())]
     trace: Option<PathBuf>,
     /// Cluster and workload (TOML) [default: coding agents on four GPU servers].
-    #[arg(long, value_name = "FILE", value_parser = path())]
+    #[arg(long, value_name = "FILE", value_parser = path_argument())]
     scenario: Option<PathBuf>,
     /// Sessions at once, one load each (closed loop). Without it a trace's requests are sent at their
     /// recorded times (open loop).
@@ -61,7 +60,7 @@ pub(crate) struct Replay {
     #[arg(long, value_name = "NAME", requires = "node")]
     model: Option<String>,
     /// File with an API key for them.
-    #[arg(long, env = "DYNAMO_API_KEY_FILE", value_name = "FILE", value_parser = path())]
+    #[arg(long, env = "DYNAMO_API_KEY_FILE", value_name = "FILE", value_parser = path_argument())]
     api_key_file: Option<PathBuf>,
     /// Longest TTFT within the SLO.
     #[arg(long, default_value_t = 500, value_name = "MS")]
@@ -70,7 +69,7 @@ pub(crate) struct Replay {
     #[arg(long, default_value_t = 50, value_name = "MS")]
     slo_itl_ms: u32,
     /// Also write a report with plots.
-    #[arg(long, value_name = "FILE", value_parser = path())]
+    #[arg(long, value_name = "FILE", value_parser = path_argument())]
     html: Option<PathBuf>,
     /// Print JSON.
     #[arg(long)]
@@ -79,7 +78,7 @@ pub(crate) struct Replay {
 
 /// A Python policy for the simulator, which waits for each answer.
 /// It counts the requests that it could not place.
-struct Blocking(python::Policy, Handle, Arc<AtomicU64>);
+struct Blocking(Policy, Handle, Arc<AtomicU64>);
 
 impl Drop for Blocking {
     fn drop(&mut self) {
@@ -98,7 +97,6 @@ impl External for Blocking {
 }
 
 pub(crate) async fn run(args: Replay) -> Result<(), CliError> {
-    crate::logging::start(&crate::config::LogConfig::default())?;
     let trace = args.trace.as_deref().map(read_trace).transpose()?.map(Trace::trimmed);
     let loads = args.loads(trace.as_ref())?;
     let unwritable = |file: &Path, error| {
@@ -215,12 +213,12 @@ impl Replay {
         let runtime = &Handle::current();
         let folder = tempfile::tempdir().map_err(|error| CliError::new(error, "check TMPDIR"))?;
         let start = |policy: &str| {
-            let config = PlacementConfig {
-                policy: policy.into(),
-                python_timeout_ms: 10_000,
-                ..PlacementConfig::default()
-            };
-            runtime.block_on(python::Policy::start(&config, folder.path()))
+            runtime.block_on(Policy::start(
+                policy,
+                "python3",
+                Duration::from_secs(10),
+                folder.path(),
+            ))
         };
         let mut arms = Vec::new();
         for (sessions, load) in loads {
@@ -267,13 +265,13 @@ impl Replay {
         slo: Slo,
     ) -> Result<Vec<Arm>, CliError> {
         let entry = |node: &String| {
-            let url = crate::address::http_url(node, "")
+            let url = common::address::http_url(node, "")
                 .map_err(|why| CliError::usage(why, "check --node"))?;
             Ok(url.as_str().trim_end_matches('/').to_owned())
         };
         let entries = self.node.iter().map(entry).collect::<Result<Vec<_>, CliError>>()?;
         let client =
-            Client::with(crate::cli::client::http(self.api_key_file.as_deref())?, ANSWER_WITHIN);
+            Client::with(common::http::with_key(self.api_key_file.as_deref())?, ANSWER_WITHIN);
         let mut model = self.model.clone();
         for entry in &entries {
             let help = "start the node, and check --node and --api-key-file";
@@ -290,7 +288,7 @@ impl Replay {
         for (sessions, scenario) in loads {
             let mut runs = Vec::new();
             for _ in 0..self.seeds {
-                let salt = u64::from_le_bytes(crate::startup::entropy()?).to_string();
+                let salt = u64::from_le_bytes(common::entropy()?).to_string();
                 let within = Duration::from_secs(scenario.seconds.into());
                 let (samples, failure) =
                     cluster.play(Player::new(trace, scenario), within, &salt).await;

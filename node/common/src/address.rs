@@ -5,9 +5,9 @@ use reqwest::Url;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 /// Default port of the HTTP listener.
-pub(crate) const HTTP_PORT: u16 = 8000;
+pub const HTTP_PORT: u16 = 8000;
 /// Default port of the cluster listener.
-pub(crate) const CLUSTER_PORT: u16 = 7600;
+pub const CLUSTER_PORT: u16 = 7600;
 
 const FORMS: &str = "write HOST:PORT, [IPv6]:PORT, or only PORT for 127.0.0.1";
 /// Stands in where the user wrote no scheme. Unlike `http`, it implies no port.
@@ -15,7 +15,7 @@ const NO_SCHEME: &str = "tcp";
 
 /// An address whose host has not been looked up yet.
 #[derive(Debug)]
-pub(crate) struct Address {
+pub struct Address {
     url: Url,
     /// The interface number of a link-local IPv6 address, which a URL cannot hold.
     scope: u32,
@@ -23,7 +23,7 @@ pub(crate) struct Address {
 
 impl Address {
     /// Reads any of the forms. The error says which are accepted.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         let text = unquote(text);
         let (scheme, rest) = text.split_once("://").unwrap_or((NO_SCHEME, text));
         let port = rest.strip_prefix(':').unwrap_or(rest);
@@ -44,27 +44,27 @@ impl Address {
     }
 
     /// The scheme, if one was written.
-    pub(crate) fn scheme(&self) -> Option<&str> {
+    pub fn scheme(&self) -> Option<&str> {
         Some(self.url.scheme()).filter(|scheme| *scheme != NO_SCHEME)
     }
 
     /// The host in lower case; an IPv6 address has brackets.
-    pub(crate) fn host(&self) -> String {
+    pub fn host(&self) -> String {
         self.url.host_str().unwrap_or_default().to_ascii_lowercase()
     }
 
     /// The host, if it is an IP address.
-    pub(crate) fn ip(&self) -> Option<IpAddr> {
+    pub fn ip(&self) -> Option<IpAddr> {
         self.url.host_str()?.trim_matches(['[', ']']).parse().ok()
     }
 
     /// The port that was written, or else that of the scheme.
-    pub(crate) fn port(&self) -> Result<u16, String> {
+    pub fn port(&self) -> Result<u16, String> {
         self.url.port_or_known_default().ok_or_else(|| format!("the port is missing; {FORMS}"))
     }
 
     /// All its socket addresses: loopback last, otherwise IPv4 first. Blocks to look up a name.
-    pub(crate) fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
+    pub fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
         let (host, port) = (self.host(), self.port()?);
         if let Some(ip) = self.ip() {
             let mut address = SocketAddr::new(ip, port);
@@ -82,7 +82,7 @@ impl Address {
 }
 
 /// The address to listen on or to advertise.
-pub(crate) fn socket(text: &str) -> Result<SocketAddr, String> {
+pub fn socket(text: &str) -> Result<SocketAddr, String> {
     let address = Address::parse(text)?;
     if address.scheme() == Some("https") {
         return Err(format!("https:// does not turn on TLS (http.tls_cert does); {FORMS}"));
@@ -96,7 +96,7 @@ pub(crate) fn socket(text: &str) -> Result<SocketAddr, String> {
 }
 
 /// The URL of `path` at the HTTP listener that `text` names.
-pub(crate) fn http_url(text: &str, path: &str) -> Result<Url, String> {
+pub fn http_url(text: &str, path: &str) -> Result<Url, String> {
     let address = Address::parse(text)?;
     let mut url = match address.scheme() {
         Some("http" | "https") => address.url.clone(),
@@ -118,7 +118,7 @@ pub(crate) fn http_url(text: &str, path: &str) -> Result<Url, String> {
 }
 
 /// Where a client on this machine reaches a listener that is bound to `ip`.
-pub(crate) fn connectable(ip: IpAddr) -> IpAddr {
+pub fn connectable(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(v4) if v4.is_unspecified() => [127, 0, 0, 1].into(),
         IpAddr::V6(v6) if v6.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
