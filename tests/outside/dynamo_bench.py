@@ -21,6 +21,8 @@ import common
 from servers import ask, running
 
 BINARY, TOOLS, MODEL = map(Path, sys.argv[1:4])
+if sys.argv[4:] and not (sys.argv[4].isdecimal() and int(sys.argv[4]) > 0):
+    sys.exit(f"error: {sys.argv[4]} is no number of seeds\nhelp: write ./dev bench dynamo [SEEDS [ARM...]]")
 SEEDS = int(sys.argv[4]) if sys.argv[4:] else 3
 ARMS = sys.argv[5:] or ["dynamo:kv", "node:kv", "node:kv:dram"]
 SECONDS = int(os.environ.get("DYNAMO_BENCH_SECONDS", "60"))

@@ -71,7 +71,7 @@ impl Outlet {
         while !self.pending.is_empty() {
             match self.sink.clone().try_reserve_owned() {
                 Ok(place) => {
-                    delivery.items.extend(self.pending.pop_front().map(|item| (place, item)))
+                    delivery.items.extend(self.pending.pop_front().map(|item| (place, item)));
                 }
                 Err(TrySendError::Full(_)) => return false,
                 Err(TrySendError::Closed(_)) => self.pending.clear(),

@@ -14,6 +14,8 @@ const REMEMBERED: usize = 16_384;
 /// Weight of a new answer in the mean of its conversation, and in that of its class.
 const WEIGHT: f64 = 0.4;
 const CLASS_WEIGHT: f64 = 0.1;
+/// Where conversations go on, at least this share of the prompts repeats their earlier turns.
+const REPEATED_BY_AGENTS: f64 = 0.5;
 
 /// A map that forgets.
 struct Recent<T> {
@@ -89,6 +91,10 @@ pub(crate) struct Turn {
     pub(crate) later_output: f64,
     /// Mean tokens of all answers.
     pub(crate) usual_output: f64,
+    /// The share of the prompt that is its conversation's last prompt.
+    repeated: f64,
+    /// How far conversations go on, from 0 to 1. Where they do not, an engine's past says nothing of its future.
+    pub(crate) continuing: f64,
 }
 
 impl Turn {
@@ -104,15 +110,17 @@ pub(crate) struct Conversations {
     /// By the first granule.
     classes: Recent<Class>,
     all: Class,
+    /// Mean share of prompts that does not repeat an earlier one.
+    new_share: f64,
 }
 
 impl Conversations {
     /// Looks a prompt up by its index granules. Answers are `assumed` to have so many tokens until one has ended.
     pub(crate) fn turn(&self, query: &Query<'_>, granules: &[PrefixHash], assumed: u32) -> Turn {
-        let mut earlier =
-            granules.iter().rev().filter_map(|name| self.prompts.known.get(name)).peekable();
-        let home = earlier.peek().map(|it| it.target);
-        let length = earlier.find_map(|it| it.length);
+        let known = |(at, name)| Some((at + 1, self.prompts.known.get(name)?));
+        let mut earlier = granules.iter().enumerate().rev().filter_map(known).peekable();
+        let (repeated, home) = earlier.peek().map(|(granules, it)| (*granules, it.target)).unzip();
+        let length = earlier.find_map(|(_, it)| it.length);
         let class = granules.first().and_then(|name| self.classes.known.get(name));
         let learned = match (length, class.unwrap_or(&self.all).length) {
             (Some(own), Some(class)) => Some(own.midpoint(class)),
@@ -132,6 +140,9 @@ impl Conversations {
             output: output.round() as u32,
             later_output: learned.unwrap_or(output),
             usual_output: self.all.length.unwrap_or(output),
+            repeated: repeated
+                .map_or(0.0, |repeated: usize| repeated as f64 / granules.len() as f64),
+            continuing: ((1.0 - self.new_share) / REPEATED_BY_AGENTS).min(1.0),
         }
     }
 
@@ -144,6 +155,7 @@ impl Conversations {
     pub(crate) fn answered(&mut self, turn: &Turn, output_tokens: u32) {
         let tokens = f64::from(output_tokens.max(1));
         self.all.answered(tokens, None);
+        self.new_share = smoothed(Some(self.new_share), 1.0 - turn.repeated, CLASS_WEIGHT);
         let Some((first, last)) = turn.names else { return };
         let mut class = self.classes.known.get(&first).copied().unwrap_or_default();
         class.answered(tokens, turn.hint);

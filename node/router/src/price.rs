@@ -203,7 +203,8 @@ fn price_later_turns(engines: &[Pricing<'_>], priced: &mut [Priced]) {
     let Some(best) = decoding.min_by(|a, b| turn_ms(a).total_cmp(&turn_ms(b))) else { return };
     for (engine, one) in engines.iter().zip(priced) {
         let (terms, more_ms) = (&mut one.choice.terms, (turn_ms(engine) - turn_ms(best)).max(0.0));
-        terms.later_ms = (more_ms * engine.ask.params.later_turns).min(engine.move_ms(best));
+        terms.later_ms = engine.ask.turn.continuing
+            * (more_ms * engine.ask.params.later_turns).min(engine.move_ms(best));
         terms.cost_ms += terms.later_ms;
     }
 }

@@ -39,6 +39,17 @@ fn a_hint_counts_until_its_class_has_shown_it_wrong() {
 }
 
 #[test]
+fn later_turns_count_only_where_conversations_go_on() {
+    let mut all = Conversations::default();
+    let mut ask = |id, tokens| turn(&mut all, &prompt(id, 640, tokens), None, 100).continuing;
+    assert_eq!(ask(1, 2_000), 1.0);
+    let unrelated: Vec<_> = (2..40).map(|id| ask(id, 2_000)).collect();
+    assert!(unrelated[37] < 0.05, "{unrelated:?}");
+    let turns: Vec<_> = (1..12).map(|number| ask(1, 2_000 + number * 500)).collect();
+    assert_eq!(turns[10], 1.0, "{turns:?}");
+}
+
+#[test]
 fn memory_is_bounded() {
     let mut all = Conversations::default();
     for id in 1..REMEMBERED as u64 + 100 {

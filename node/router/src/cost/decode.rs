@@ -46,7 +46,8 @@ impl Decode {
         let itself = f64::from(u8::from(turn.home == Some(target)));
         let mean = observed.mean.resized(observed.mean.answers - itself);
         // The longer the new answer is, the sooner others take the places of those that run now.
-        let overlap = turn.usual_output / (turn.usual_output + f64::from(turn.output));
-        Self { curve, now: all, beside: all * overlap + mean * (1.0 - overlap), mean }
+        let replaced =
+            turn.continuing * f64::from(turn.output) / (turn.usual_output + f64::from(turn.output));
+        Self { curve, now: all, beside: all * (1.0 - replaced) + mean * replaced, mean }
     }
 }

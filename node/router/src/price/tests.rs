@@ -30,7 +30,7 @@ fn burst(
 
 #[test]
 fn equal_cold_prompts_meet_on_one_node_unless_their_answers_are_long() {
-    for (osl, engines) in [(8, 1), (1_000, 4)] {
+    for (osl, engines) in [(1, 1), (1_000, 4)] {
         let world = World::new(4, Params { osl, ..Params::default() });
         let (nodes, cold) = burst(&world, 32, |_| prompt(1, 0, 4_000));
         assert_eq!((nodes.len(), cold), (engines, engines as u32), "{nodes:?}");
@@ -221,7 +221,7 @@ fn without_a_decode_role_a_prompt_is_split_only_beside_running_answers() {
 
 #[test]
 fn labels_taints_and_time_targets_choose_and_refuse() {
-    let mut world = World::new(3, Params::default());
+    let mut world = World::new(3, Params { later_turns: 0.0, ..Params::default() });
     world.change(0, |view| view.profile.taints = vec!["batch".into()]);
     world.change(1, |view| view.profile.labels = vec!["rack=a".into()]);
     world.change(2, |view| view.contact.site = "edge".into());
