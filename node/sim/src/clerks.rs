@@ -151,7 +151,8 @@ impl World {
         self.watch.at(self.now);
         let id = self.watch.records.id_of(call);
         let copies = id.map(|id| self.copies_of(&id)).unwrap_or_default();
-        let verdict = self.watch.records.ends(self.now, call, &answer, &copies, is_calm);
+        let left = self.live(h).map_or(0, |live| live.left.len() + usize::from(live.hands_over));
+        let verdict = self.watch.records.ends(self.now, call, &answer, &copies, is_calm, left);
         self.watch.judge("records", h, verdict);
         if open.is_probe && matches!(answer, Answer::Got(Err(_))) {
             // Nodes see each other alive and are not all connected yet; it ends with the time to rest.

@@ -220,7 +220,7 @@ impl World {
     /// Not a second process under another node's identity, and not a node that drains.
     fn takes_requests(&self, h: usize) -> bool {
         let host = self.hosts.get(h).filter(|host| !host.is_twin);
-        host.and_then(|host| host.live.as_ref()).is_some_and(|live| live.drains_until.is_none())
+        host.and_then(|host| host.live.as_ref()).is_some_and(|live| live.drain.is_none())
     }
 
     /// The entry node refuses.

@@ -94,8 +94,11 @@ pub(crate) struct Live {
     pub(crate) runs: BTreeMap<Ticket, Running>,
     /// Leases that are asked for or held. A job's lease can outlive its attempt.
     pub(crate) leases: BTreeMap<LeaseId, Ticket>,
-    /// It drains, and stops then at the latest.
-    pub(crate) drains_until: Option<Time>,
+    /// The members that its records machine knows to have left, and whether it is leaving itself.
+    pub(crate) left: BTreeSet<NodeId>,
+    pub(crate) hands_over: bool,
+    /// Set while it is stopping in order.
+    pub(crate) drain: Option<wiring::drain::Drain>,
     pub(crate) fetches: BTreeMap<OpId, Fetching>,
     pub(crate) lendings: BTreeMap<ReadId, Lending>,
     pub(crate) roster: BTreeMap<NodeId, usize>,
@@ -316,7 +319,9 @@ pub(crate) fn boot(
         asks: BTreeMap::new(),
         runs: BTreeMap::new(),
         leases: BTreeMap::new(),
-        drains_until: None,
+        left: BTreeSet::new(),
+        hands_over: false,
+        drain: None,
         fetches: BTreeMap::new(),
         lendings: BTreeMap::new(),
         roster: BTreeMap::new(),

@@ -22,6 +22,7 @@ mod clients;
 mod dice;
 mod digest;
 mod disk;
+mod drain;
 mod dram;
 mod engine;
 mod host;

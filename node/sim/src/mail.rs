@@ -110,6 +110,8 @@ pub(crate) enum Timer {
     Report,
     /// Somebody looks at the wall clock.
     Wall,
+    /// The deadline of a drain.
+    Drain,
 }
 
 /// Something that happens.

@@ -115,7 +115,7 @@ impl World {
             shares_kv: true,
             bucket: false,
             load: forwarded.then_some(report.load),
-            draining: live.drains_until.is_some(),
+            draining: live.drain.is_some(),
             key,
         };
         let run = Run::start(live.requests.clone(), request, engine, now, &mut out)?;

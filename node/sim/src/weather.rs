@@ -15,8 +15,6 @@ use protocol::wire::handshake::{VERSION, VERSION_MIN};
 
 /// How often faults are drawn.
 const WEATHER_EVERY: Span = Span::millis(50);
-/// A node that drains stops after so long.
-const DRAIN_WITHIN: Span = Span::secs(8);
 /// Blocks of others that a liar knows of.
 const RUMOURS: usize = 64;
 
@@ -192,24 +190,11 @@ impl World {
             };
             place.into_iter().for_each(|count| *count += u64::from(tier.blocks));
         }
-        let (owed_bytes, draining) = (live.owed_bytes, live.drains_until.is_some());
+        let (owed_bytes, draining) = (live.owed_bytes, live.drain.is_some());
         self.gossip_in(h, gossip::In::Report { engines, owed_bytes, blocks, draining });
         self.tell_ways(h);
         self.flush_disk(h);
         self.timer(h, REPORT_EVERY, Timer::Report);
-        self.restart_if_drained(h);
-    }
-
-    fn restart_if_drained(&mut self, h: usize) {
-        let now = self.now;
-        let Some(live) = self.live(h) else { return };
-        let idle = live.asks.is_empty() && live.runs.is_empty();
-        if live.drains_until.is_some_and(|until| idle || now >= until) {
-            self.stop(h);
-            self.hosts.get_mut(h).into_iter().for_each(|host| host.medium.close());
-            let after = self.fates.of("drains").span(Span::millis(100), Span::secs(2));
-            self.plan(now + after, Event::Start(h));
-        }
     }
 
     pub(crate) fn look_at_wall(&mut self, h: usize) {
@@ -361,12 +346,10 @@ impl World {
                 }
             }
         }
-        let until = self.now + DRAIN_WITHIN;
         if self.strikes("drains", f.drains_per_minute)
-            && let Some(live) = self.victim("drains").and_then(|h| self.live(h))
+            && let Some(h) = self.victim("drains")
         {
-            live.drains_until.get_or_insert(until);
-            self.watch.figures.drains += 1;
+            self.begin_drain(h);
         }
         if self.strikes("engines", f.engine_deaths_per_minute)
             && let Some(h) = self.victim("engines")

@@ -19,7 +19,7 @@ use crate::plant::Planted;
 use crate::queue::Queue;
 use crate::scenario::Scenario;
 use batch::mock;
-use protocol::event::{BlockEvent, Heartbeat};
+use protocol::event::{BlockEvent, Heartbeat, MemberState};
 use protocol::hash::{RoutingKey, tenant_salt};
 use protocol::machine::Machine;
 use protocol::time::{Span, Time};
@@ -270,6 +270,7 @@ impl World {
             Timer::EngineUp(engine, life) => self.engine_up(h, engine, life),
             Timer::Revive => self.open_disk(h),
             Timer::Report => self.report(h),
+            Timer::Drain => self.advance_drain(h, false),
             Timer::Wall => self.look_at_wall(h),
         }
     }
@@ -400,6 +401,11 @@ impl World {
         }
         let input = self.plant_state_in(input);
         let Some(live) = self.live(h) else { return };
+        if let state::In::Member(view) = &input {
+            live.left.retain(|node| *node != view.node);
+            live.left.extend((view.state == MemberState::Left).then_some(view.node));
+        }
+        live.hands_over |= matches!(input, state::In::Leave);
         let mut out = Vec::new();
         live.state.handle(now, input, &mut out);
         self.state_out(h, out);
@@ -424,7 +430,7 @@ impl World {
         self.deliveries = deliveries;
     }
 
-    fn dispatch(&mut self, h: usize, delivery: Delivery) {
+    pub(crate) fn dispatch(&mut self, h: usize, delivery: Delivery) {
         match delivery {
             Delivery::Local(Input::Gossip(input)) => self.mail(h, Mail::Gossip(Box::new(input))),
             Delivery::Local(Input::Router(input)) => self.mail(h, Mail::Router(Box::new(input))),
@@ -432,7 +438,7 @@ impl World {
             Delivery::Local(Input::State(input)) => self.mail(h, Mail::State(Box::new(input))),
             Delivery::Record(op) => self.record_op(h, op),
             Delivery::Answered { call, answer } => self.record_answered(h, call, answer),
-            Delivery::HandedOver => {}
+            Delivery::HandedOver => self.advance_drain(h, true),
             Delivery::Direct { to, frame } => self.send_direct(h, &to, frame),
             Delivery::Publish(message) => self.publish(h, &message),
             Delivery::Dial { node, contact } => self.dial(h, node, &contact),

@@ -5,6 +5,7 @@
 
 mod backoff;
 mod connections;
+pub mod drain;
 pub mod request;
 #[cfg(test)]
 mod tests;

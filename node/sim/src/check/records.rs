@@ -155,7 +155,7 @@ impl Book {
         }
     }
 
-    /// A call is answered; `copies` are on disks now.
+    /// A call is answered; `copies` are on disks now. So many nodes have `left`, and are no members.
     pub(crate) fn ends(
         &mut self,
         now: Time,
@@ -163,9 +163,11 @@ impl Book {
         answer: &Answer,
         copies: &[Record],
         is_agreed: bool,
+        left: usize,
     ) -> Result<(), String> {
         let (id, start) = self.calls.remove(&call).ok_or("an unknown call is answered")?;
-        let (nodes, losses, changed_at) = (self.nodes, self.losses, self.changed_at);
+        let (nodes, losses, changed_at) =
+            (self.nodes.saturating_sub(left), self.losses, self.changed_at);
         let is_calm = is_agreed && !self.has_twins;
         let story = self.stories.entry(id).or_default();
         let outcome = match answer {
@@ -216,7 +218,7 @@ impl Book {
             story.ops.iter().filter(later).any(|other| other.leaves.as_deref() == content(copy))
         };
         let have = copies.iter().filter(is_new).count() as u64 + (losses - op.losses);
-        if have < nodes.min(2) as u64 {
+        if have < nodes.clamp(1, 2) as u64 {
             let left = words(op.leaves.as_deref());
             return Err(format!("{id:?}: {left} was acknowledged but is on only {have} disks"));
         }

@@ -154,10 +154,10 @@ fn revived_after(copies: &[Record]) -> Result<(), String> {
     let (old, gone) = (copy(1, false), copy(2, true));
     book.begins(Time(10), 1, old.id, &Wish::Put(old.value.clone()));
     let two = [old.clone(), old.clone()];
-    book.ends(Time(20), 1, &Answer::Put(Ok(Kept::Safe)), &two, true).unwrap();
+    book.ends(Time(20), 1, &Answer::Put(Ok(Kept::Safe)), &two, true, 0).unwrap();
     book.begins(Time(30), 2, old.id, &Wish::Delete);
     let answer = Answer::Deleted(Ok(Deleted::Gone(Kept::Safe)));
-    book.ends(Time(40), 2, &answer, &[gone.clone(), gone], true).unwrap();
+    book.ends(Time(40), 2, &answer, &[gone.clone(), gone], true, 0).unwrap();
     book.disk_lost(Time(50), |_| copies.to_vec());
     book.at_rest(&old.id, std::slice::from_ref(&old))
 }
