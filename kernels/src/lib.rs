@@ -1,4 +1,4 @@
-//! The muscles: mapped files and memory regions. The only crate with `unsafe`.
+//! Memory-mapping and SIMD primitives. The only crate with `unsafe`.
 //!
 //! * [`MappedFile`]: a whole file as bytes, read lazily by the kernel (weights).
 //! * [`Pool`]: DRAM slots for blocks; who may read or write a slot is checked here, by an atomic
@@ -15,3 +15,11 @@ pub mod simd;
 pub use huge::prefer_huge_pages;
 pub use mapped::MappedFile;
 pub use pool::{PAGE, Pool, PoolError, SlotReader, SlotWriter};
+
+/// Returns mimalloc's free memory to the system. By itself it keeps what a finished thread has freed: for a
+/// tokenizer that was read there, half as much again as a small node uses.
+#[cfg(feature = "libmimalloc-sys")]
+pub fn release_free_memory() {
+    // SAFETY: The function has no preconditions, and touches only memory that is not allocated.
+    unsafe { libmimalloc_sys::mi_collect(true) }
+}

@@ -2,7 +2,9 @@
 
 pub(crate) mod blocks;
 pub(crate) mod explain;
+pub(crate) mod guard;
 pub(crate) mod metrics;
 pub(crate) mod routes;
 pub(crate) mod status;
+pub(crate) mod types;
 pub(crate) mod usage;

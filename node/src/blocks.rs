@@ -2,4 +2,6 @@
 
 pub(crate) mod bucket;
 pub(crate) mod orders;
+pub(crate) mod purge_log;
 pub(crate) mod purges;
+pub(crate) mod removals;

@@ -7,22 +7,24 @@ mod shelf;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use learn::run;
+pub(crate) use learn::Learner;
 
 use bytes::Bytes;
 use forms::Forms;
 use frontend::{Format, ServedModel};
 use model::Processor;
+use parking_lot::{Mutex, RwLock};
 use protocol::block::StorageId;
 use protocol::card::{BlobDigest, ModelCard};
 use protocol::event::{EngineReport, MemberState, MemberView};
 use protocol::hash::RoutingNamespace;
 use protocol::id::{EngineId, NodeId};
+use protocol::op::EngineSpec;
 use router::listing;
 use shelf::Shelf;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -187,13 +189,9 @@ impl Catalog {
         catalog
     }
 
-    fn hearing(&self) -> std::sync::MutexGuard<'_, Instant> {
-        self.hearing_until.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// There are members that have yet to tell what they serve.
     pub(crate) fn hear(&self) {
-        *self.hearing() = Instant::now() + HEARING;
+        *self.hearing_until.lock() = Instant::now() + HEARING;
     }
 
     /// What heartbeats say of an engine: `base`, for its model and for each of its LoRA adapters.
@@ -204,10 +202,17 @@ impl Catalog {
         })
     }
 
-    /// The namespace of an engine's LoRA adapter of this name, if it has one.
-    pub(crate) fn adapter(&self, engine: EngineId, name: &str) -> Option<&RoutingNamespace> {
-        let named = self.own.iter().find(|own| own.engine == engine && own.ready.name == name);
-        named.map(|own| &own.ready.routing).filter(|routing| routing.lora.is_some())
+    /// The namespace of the model that an engine serves under this name: its own, or a LoRA adapter's.
+    pub(crate) fn namespace_on<'a>(
+        &'a self,
+        spec: &'a EngineSpec,
+        name: &str,
+    ) -> &'a RoutingNamespace {
+        let named = self.own.iter().find(|own| own.engine == spec.engine && own.ready.name == name);
+        named
+            .map(|own| &own.ready.routing)
+            .filter(|routing| routing.lora.is_some())
+            .unwrap_or(&spec.routing)
     }
 
     /// Whether a card needs no fetching: it is this node's own, or there is none.
@@ -216,7 +221,7 @@ impl Catalog {
     }
 
     fn listing(&self) -> Arc<Listing> {
-        self.listing.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.listing.read().clone()
     }
 
     /// What can be asked for now; this node's own models first.
@@ -227,7 +232,7 @@ impl Catalog {
     /// Whether a model of this name, or any, has yet to be learnt.
     pub(crate) fn awaits(&self, model: Option<&str>) -> bool {
         let listing = self.listing();
-        if Instant::now() < *self.hearing() {
+        if Instant::now() < *self.hearing_until.lock() {
             return model.is_some() || listing.served.is_empty();
         }
         model.map_or(!listing.awaited.is_empty(), |model| listing.awaited.contains(model))
@@ -260,14 +265,10 @@ impl Catalog {
         own.or_else(|| self.shelf.get(digest))
     }
 
-    fn learnt(&self) -> std::sync::MutexGuard<'_, BTreeMap<BlobDigest, Learnt>> {
-        self.learnt.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Lists anew after `views` have changed, and looks for cards that are not known.
     pub(crate) fn relist(&self, views: &BTreeMap<NodeId, MemberView>) {
         self.forms.look(views.values().flat_map(offering));
-        let mut learnt = self.learnt();
+        let mut learnt = self.learnt.lock();
         let now = Instant::now();
         // Engines per card; the longest context per namespace.
         let mut engines: BTreeMap<BlobDigest, usize> = BTreeMap::new();
@@ -326,7 +327,7 @@ impl Catalog {
             awaited,
         };
         let wanted = !listing.awaited.is_empty();
-        *self.listing.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(listing);
+        *self.listing.write() = Arc::new(listing);
         if wanted {
             self.news.notify_one();
         }
@@ -337,7 +338,7 @@ impl Catalog {
         &self,
         views: &BTreeMap<NodeId, MemberView>,
     ) -> BTreeMap<BlobDigest, Offer> {
-        let learnt = self.learnt();
+        let learnt = self.learnt.lock();
         let mut unknown: BTreeMap<BlobDigest, Offer> = BTreeMap::new();
         for (node, report) in views.values().flat_map(|v| offering(v).iter().map(|e| (v.node, e))) {
             let card = report.card;
@@ -358,13 +359,13 @@ impl Catalog {
 
     /// Whether another card would be taken in.
     fn has_room(&self) -> bool {
-        self.learnt().len() < LEARNT_MAX
+        self.learnt.lock().len() < LEARNT_MAX
     }
 
     /// Takes a card in, whose engines took `context` tokens when they were last heard of; false
     /// when there are too many.
     fn learn(&self, card: BlobDigest, ready: Ready, context: u32) -> bool {
-        let mut learnt = self.learnt();
+        let mut learnt = self.learnt.lock();
         if learnt.len() >= LEARNT_MAX {
             return false;
         }

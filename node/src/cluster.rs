@@ -1,7 +1,12 @@
-//! Membership: joining, the libp2p network, and finding members again.
+//! Membership: joining and admitting, the libp2p network, heartbeats, and calls to other members.
 
+pub(crate) mod admission;
 pub(crate) mod duplicate;
+pub(crate) mod heartbeat;
 pub(crate) mod join;
+pub(crate) mod members;
 pub(crate) mod membership;
 pub(crate) mod network;
+pub(crate) mod peers;
 pub(crate) mod reconnect;
+pub(crate) mod watch;

@@ -1,22 +1,22 @@
 //! One typed configuration, read once at the edge and passed on in parts.
 
-mod bucket;
 mod check;
 mod engine;
+mod flags;
 mod mock;
 mod nvme;
+mod patterns;
 mod placement;
 mod server;
 mod sockets;
 
-pub(crate) use bucket::BucketConfig;
 pub(crate) use engine::{EngineConfig, Kind, MODELS_MAX};
+pub(crate) use flags::{JoinArgs, NodeArgs};
 pub(crate) use mock::MockSettings;
 pub(crate) use nvme::{NvmeSettings, NvmeSize};
+pub(crate) use patterns::{HostPattern, OriginPattern, host_name};
 pub(crate) use placement::PlacementConfig;
 
-use crate::cli::args::NodeArgs;
-use crate::http::access::{HostPattern, OriginPattern};
 use common::CliError;
 use common::address::{CLUSTER_PORT, HTTP_PORT};
 use common::files::{expand, expand_model, lookalike_hint, read_text};
@@ -37,7 +37,7 @@ pub(crate) struct Config {
     pub(crate) dram: DramConfig,
     pub(crate) nvme: NvmeSettings,
     pub(crate) kv: kvstore::Retention,
-    pub(crate) bucket: BucketConfig,
+    pub(crate) bucket: bucket::Config,
     pub(crate) audit: AuditConfig,
     pub(crate) transfer: TransferConfig,
     pub(crate) log: LogConfig,
@@ -309,6 +309,9 @@ impl Config {
         let others = [&mut self.node.data_dir, &mut self.nvme.dir];
         for path in http.into_iter().flatten().chain(others) {
             *path = expand(path);
+        }
+        if let Some(folder) = self.bucket.folder() {
+            self.bucket.url = expand(folder.as_ref()).to_string_lossy().into_owned();
         }
         for engine in &mut self.engine.0 {
             let server = &mut engine.server;

@@ -2,9 +2,10 @@
 
 pub(crate) mod external;
 pub(crate) mod in_process;
+pub(crate) mod loaded;
+pub(crate) mod manager;
 pub(crate) mod models;
 pub(crate) mod nvme;
 pub(crate) mod queue;
-pub(crate) mod restart;
 pub(crate) mod start;
 pub(crate) mod table;

@@ -6,18 +6,18 @@ pub(crate) mod reread;
 mod serving;
 mod tls;
 
+use crate::actors::messages::Routes;
 use crate::bind::Listener;
 use crate::config::HttpConfig;
-use crate::drain::Drain;
-use crate::http::keys::KeyFile;
-use crate::node::Node;
-use axum::extract::{Request, State};
+use crate::drain::DrainState;
+use crate::jobs::Jobs;
+use axum::extract::Request;
 use axum::http::{StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use axum::{Json, Router};
 use common::CliError;
+use keys::KeyFile;
 use protocol::id::RequestId;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -53,6 +53,7 @@ fn bind(listener: Listener, addr: SocketAddr) -> Result<TcpListener, CliError> {
 
 /// Listeners that are bound and not yet served.
 pub(crate) struct Listeners {
+    config: HttpConfig,
     main: TcpListener,
     admin: Option<TcpListener>,
     keys: Option<KeyFile>,
@@ -73,7 +74,7 @@ impl Listeners {
         };
         let main = bind(Listener::Http, config.listen)?;
         let admin = config.admin_listen.map(|addr| bind(Listener::Admin, addr)).transpose()?;
-        Ok(Self { main, admin, keys, tls })
+        Ok(Self { config: config.clone(), main, admin, keys, tls })
     }
 
     /// A mistyped name leaves a tenant without its share or its maximum age.
@@ -96,13 +97,13 @@ impl Listeners {
     }
 
     /// Answers every request with 503 until the result is dropped.
-    pub(crate) fn say_loading(&self, config: &HttpConfig) -> DropGuard {
+    pub(crate) fn say_loading(&self) -> DropGuard {
         let loading = async |request: Request| {
             let message = "the node is loading its model; its log shows the progress";
             let status = StatusCode::SERVICE_UNAVAILABLE;
             ([(header::RETRY_AFTER, "5")], error(&request, status, "api_error", message))
         };
-        let (stop, idle) = (CancellationToken::new(), Duration::from_secs(config.idle_s));
+        let (stop, idle) = (CancellationToken::new(), Duration::from_secs(self.config.idle_s));
         let tls = self.tls.as_ref().map(|(acceptor, _)| acceptor.clone());
         for (listener, tls) in
             [(&self.main, tls)].into_iter().chain(self.admin.iter().map(|it| (it, None)))
@@ -111,71 +112,54 @@ impl Listeners {
             // Without a copy, requests wait for the node.
             if let Ok(copy) = copy.and_then(|copy| TcpListener::from_std(copy.into())) {
                 let router = Router::new().fallback(loading);
-                tokio::spawn(serving::serve(
-                    copy,
-                    router,
-                    idle,
-                    tls,
-                    Drain::default(),
-                    stop.clone(),
-                ));
+                tokio::spawn(serving::serve(copy, router, idle, tls, Arc::default(), stop.clone()));
             }
         }
         stop.drop_guard()
     }
 
     /// Serves until the node stops.
-    pub(crate) fn serve(self, node: &Arc<Node>) {
-        let cluster = Arc::new(crate::requests::view::View(node.clone()));
+    pub(crate) fn serve(self, routes: Routes, drain: &Arc<DrainState>, jobs: &Jobs) {
+        let (Routes { cluster, admin, metrics: [open, guarded] }, config) = (routes, self.config);
+        let idle = Duration::from_secs(config.idle_s);
         let limits = frontend::Limits {
-            body_bytes: node.config.http.max_body_mib as usize * (1 << 20),
-            body_silence: Duration::from_secs(node.config.http.idle_s),
-            responses_ttl: Duration::from_secs(node.config.http.responses_h * 3600),
-            volatile_lines: node.config.http.volatile_lines.clone(),
+            body_bytes: config.max_body_mib as usize * (1 << 20),
+            body_silence: idle,
+            responses_ttl: Duration::from_secs(config.responses_h * 3600),
+            volatile_lines: config.volatile_lines.clone(),
             ..frontend::Limits::default()
         };
-        let open = Router::new().route("/metrics", get(metrics)).with_state(node.clone());
-        // What a node does is nobody's business who needs a key to use it, nor its tenants'.
-        let guard = axum::middleware::from_fn_with_state(node.clone(), crate::admin::routes::guard);
-        let guarded = open.clone().route_layer(guard);
-        let metrics = if self.keys.is_some() { guarded.clone() } else { open };
-        let keys = match self.keys {
+        // With API keys, `/metrics` requires admin access.
+        let (keys, metrics) = match self.keys {
             Some(file) => {
                 let keys = file.keys();
-                node.tasks.spawn(file.watch(node.stop.clone()));
-                keys
+                jobs.run("api-keys", file.watch());
+                (keys, guarded.clone())
             }
-            None => Arc::new(frontend::Keys::open()),
+            None => (Arc::new(frontend::Keys::open()), open),
         };
-        let access =
-            axum::middleware::from_fn_with_state(Arc::new(node.config.http.clone()), access::guard);
+        let access = axum::middleware::from_fn_with_state(Arc::new(config), access::guard);
         let api = frontend::router(cluster, keys, limits).merge(metrics).layer(access);
         let tls = self.tls.map(|(acceptor, certificate)| {
-            node.tasks.spawn(certificate.watch(node.stop.clone()));
+            jobs.run("tls-certificate", certificate.watch());
             acceptor
         });
-        let admin = crate::admin::routes::router(node.clone());
+        let listen = |name, listener, router: Router, tls, drain| {
+            let router = router.layer(axum::middleware::from_fn(one_host));
+            jobs.run_to_end(
+                name,
+                serving::serve(listener, router, idle, tls, drain, jobs.stop().clone()),
+            );
+        };
         match self.admin {
             Some(listener) => {
-                spawn(node, self.main, api, tls, node.drain.clone());
+                listen("http", self.main, api, tls, drain.clone());
                 // It answers until the very end.
-                spawn(node, listener, admin.merge(guarded), None, Drain::default());
+                listen("admin-http", listener, admin.merge(guarded), None, Arc::default());
             }
-            None => spawn(node, self.main, api.merge(admin), tls, node.drain.clone()),
+            None => listen("http", self.main, api.merge(admin), tls, drain.clone()),
         }
     }
-}
-
-fn spawn(
-    node: &Arc<Node>,
-    listener: TcpListener,
-    router: Router,
-    tls: Option<TlsAcceptor>,
-    drain: Drain,
-) {
-    let idle = Duration::from_secs(node.config.http.idle_s);
-    let router = router.layer(axum::middleware::from_fn(one_host));
-    node.tasks.spawn(serving::serve(listener, router, idle, tls, drain, node.stop.clone()));
 }
 
 /// A process with the same HTTP stack and nothing behind it, on a free loopback port: takes bodies and
@@ -195,7 +179,7 @@ pub(crate) async fn echo() -> Result<(), CliError> {
     let router = Router::new().fallback(take);
     common::print::print(format!("ready http://{address}"));
     let idle = Duration::from_secs(600);
-    serving::serve(listener, router, idle, None, Drain::default(), CancellationToken::new()).await;
+    serving::serve(listener, router, idle, None, Arc::default(), CancellationToken::new()).await;
     Ok(())
 }
 
@@ -229,11 +213,6 @@ fn error(request: &Request, status: StatusCode, kind: &str, message: &str) -> Re
     };
     let names = [("request-id", id.clone()), ("x-request-id", id)];
     (status, names, Json(body)).into_response()
-}
-
-async fn metrics(State(node): State<Arc<Node>>) -> impl IntoResponse {
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([("content-type", kind)], crate::admin::metrics::render(&node).await)
 }
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! dynamo-node: one binary on every machine. This crate composes the parts and decides nothing:
 //! an `if` about placement or eviction here is a bug.
 //!
-//! Start at [`wiring::request`] for the path of a request and at [`node`] for what a running node consists
-//! of.
+//! Start at [`actors`] for what a running node consists of, and at [`wiring::request`] for the path of a
+//! request.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)] // does I/O
 
 mod actors;
 mod admin;
-mod audit;
 mod bind;
 mod blocks;
 mod catalog;
@@ -15,18 +14,21 @@ mod cli;
 mod clock;
 mod cluster;
 mod config;
+mod data_dir;
+mod database;
 mod drain;
 mod engines;
+mod events;
 mod http;
+mod jobs;
 mod limits;
 mod logging;
-mod node;
 mod requests;
 mod startup;
 mod usage;
 
 use cli::args::{Cli, Command, RouteCommand};
-use cli::{client, manual};
+use cli::{manual, verbs};
 use common::CliError;
 use std::process::ExitCode;
 
@@ -81,18 +83,18 @@ async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Start(args) => startup::start(&args).await,
         Command::Join(args) => startup::join(&args).await,
-        Command::Status(args) => client::status(&args).await,
-        Command::Drain(args) => client::drain(&args).await,
-        Command::Leave(args) => client::leave(&args).await,
-        Command::Ticket(args) => client::ticket(&args).await,
-        Command::Token(args) => client::token(&args).await,
+        Command::Status(args) => cli::status::run(&args).await,
+        Command::Drain(args) => verbs::drain(&args).await,
+        Command::Leave(args) => verbs::leave(&args).await,
+        Command::Ticket(args) => verbs::ticket(&args).await,
+        Command::Token(args) => verbs::token(&args).await,
         Command::Route { command: RouteCommand::Explain { request, client, json } } => {
-            client::explain(&client, &request, json).await
+            verbs::explain(&client, &request, json).await
         }
         Command::Blocks { command } => cli::blocks::run(command).await,
         Command::Audit { command } => cli::audit::run(command).await,
-        Command::Usage(args) => admin::usage::run(args).await,
-        Command::WhyMiss(args) => client::why_miss(args).await,
+        Command::Usage(args) => cli::usage::run(args).await,
+        Command::WhyMiss(args) => verbs::why_miss(args).await,
         #[cfg(feature = "lab")]
         Command::Bench { command: cli::args::BenchCommand::Lab(bench) } => {
             if matches!(bench, lab::Bench::Replay(_)) {

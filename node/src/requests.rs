@@ -2,4 +2,5 @@
 
 pub(crate) mod attempt;
 pub(crate) mod entry;
+pub(crate) mod tally;
 pub(crate) mod view;

@@ -15,6 +15,7 @@
 pub mod admission;
 mod answers;
 mod bounce;
+mod bucket;
 mod buckets;
 mod buggify;
 mod conversations;
@@ -42,6 +43,7 @@ mod testing;
 
 pub use answers::Answering;
 pub use bounce::should_bounce;
+pub use bucket::BucketPrice;
 pub use cost::Terms;
 pub use explain::{Candidate, Explanation};
 pub use fallbacks::place_with_fallbacks;

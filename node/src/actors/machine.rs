@@ -1,157 +1,72 @@
-//! The shell of every pure machine: receive, call, perform.
+//! Runs a pure machine inside an actor: passes inputs to it, and wakes it at its deadline.
 
-use crate::actors::dispatch::Dispatcher;
 use crate::clock::Clock;
 use protocol::machine::Machine;
 use protocol::time::Time;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use std::marker::PhantomData;
-use std::sync::Arc;
+use ractor::ActorRef;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::AbortHandle;
 
-/// A question on a machine's state.
-pub(crate) type Question = Box<dyn FnOnce(&dyn std::any::Any) + Send>;
+#[cfg(test)]
+mod tests;
 
-/// A message to a machine. Mailboxes are unbounded, so whatever comes from outside the node
-/// carries a permit of a named, bounded semaphore; it is given back when the machine has handled
-/// the message.
-pub(crate) enum Mail<In> {
-    /// An input.
+/// A message to an actor that runs a machine.
+pub(crate) enum Message<In, Call> {
+    /// An input of the machine. Mailboxes are unbounded, so one from outside the node carries a permit of a
+    /// bounded semaphore, which is given back when the input is handled.
     Input(In, Option<OwnedSemaphorePermit>),
     /// The machine's deadline may have come.
     Tick,
-    /// Run a question on the machine's state, between two inputs.
-    Ask(Question),
+    /// For the actor itself.
+    Call(Call),
 }
 
-/// How a machine's effects leave its actor.
-pub(crate) trait Perform<Out>: Send + Sync + 'static {
-    /// Performs the effects, in order.
-    fn perform(&self, effects: &mut Vec<Out>);
-}
-
-/// A machine as an actor.
-pub(crate) struct Shell<M, P>(PhantomData<fn() -> (M, P)>);
-
-impl<M, P> Shell<M, P> {
-    /// A shell for `M`; the machine itself comes with the arguments.
-    pub(crate) fn new() -> Self {
-        Self(PhantomData)
-    }
-}
-
-/// What a shell is started with.
-pub(crate) struct Parts<M, P> {
-    /// The machine.
+pub(crate) struct Driver<M: Machine> {
     pub(crate) machine: M,
-    /// Its way out.
-    pub(crate) perform: P,
-    /// The node's clock.
-    pub(crate) clock: Clock,
-}
-
-/// A running machine.
-pub(crate) struct Running<M: Machine, P> {
-    parts: Parts<M, P>,
+    clock: Clock,
     outbox: Vec<M::Out>,
-    wake_at: Option<Time>,
-    timer: Option<AbortHandle>,
+    timer: Option<(Time, AbortHandle)>,
 }
 
-impl<M, P> Running<M, P>
-where
-    M: Machine,
-    M::In: Send + 'static,
-    P: Perform<M::Out>,
-{
-    fn finish(&mut self, me: &ActorRef<Mail<M::In>>) {
-        self.parts.perform.perform(&mut self.outbox);
-        self.outbox.clear();
-        let Some(deadline) = self.parts.machine.deadline() else { return };
-        if self.wake_at.is_none_or(|at| deadline < at) {
-            self.wake_at = Some(deadline);
-            let timer = me.send_after(self.parts.clock.until(deadline), || Mail::Tick);
-            // Every tick sets the next timer, so one that is left running would go on for ever.
-            self.timer.replace(timer.abort_handle()).inspect(AbortHandle::abort);
-        }
-    }
-}
-
-impl<M, P> Actor for Shell<M, P>
-where
-    M: Machine + Send + 'static,
-    M::In: Send + 'static,
-    M::Out: Send + 'static,
-    P: Perform<M::Out>,
-{
-    type Msg = Mail<M::In>;
-    type State = Running<M, P>;
-    type Arguments = Parts<M, P>;
-
-    async fn pre_start(
-        &self,
-        me: ActorRef<Self::Msg>,
-        parts: Self::Arguments,
-    ) -> Result<Self::State, ActorProcessingErr> {
-        let mut running = Running { parts, outbox: Vec::new(), wake_at: None, timer: None };
-        running.finish(&me);
-        Ok(running)
+impl<M: Machine<In: Send + 'static>> Driver<M> {
+    pub(crate) fn new(machine: M, clock: Clock) -> Self {
+        Self { machine, clock, outbox: Vec::new(), timer: None }
     }
 
-    async fn handle(
-        &self,
-        me: ActorRef<Self::Msg>,
-        mail: Self::Msg,
-        running: &mut Self::State,
-    ) -> Result<(), ActorProcessingErr> {
-        let now = running.parts.clock.now();
-        match mail {
-            Mail::Input(input, permit) => {
-                running.parts.machine.handle(now, input, &mut running.outbox);
-                drop(permit);
-            }
-            Mail::Tick => {
-                running.wake_at = None;
-                if running.parts.machine.deadline().is_some_and(|deadline| deadline <= now) {
-                    running.parts.machine.tick(now, &mut running.outbox);
+    pub(crate) fn input(&mut self, input: M::In) {
+        self.machine.handle(self.clock.now(), input, &mut self.outbox);
+    }
+
+    /// Handles a message, or returns it if it is a call.
+    pub(crate) fn handle<Call>(&mut self, message: Message<M::In, Call>) -> Option<Call> {
+        match message {
+            Message::Input(input, _permit) => self.input(input),
+            Message::Tick => {
+                // Every tick sets the next timer, so one that is left running would go on for ever.
+                self.timer.take().inspect(|(_, timer)| timer.abort());
+                let now = self.clock.now();
+                if self.machine.deadline().is_some_and(|deadline| deadline <= now) {
+                    self.machine.tick(now, &mut self.outbox);
                 }
             }
-            Mail::Ask(question) => question(&running.parts.machine),
+            Message::Call(call) => return Some(call),
         }
-        running.finish(&me);
-        Ok(())
+        None
+    }
+
+    /// Sets the timer for the machine's deadline, and returns the effects since the last time.
+    pub(crate) fn finish<Call: Send + 'static>(
+        &mut self,
+        me: &ActorRef<Message<M::In, Call>>,
+    ) -> std::vec::Drain<'_, M::Out> {
+        if let Some(deadline) = self.machine.deadline()
+            && self.timer.as_ref().is_none_or(|(at, _)| deadline < *at)
+        {
+            let timer = me.send_after(self.clock.until(deadline), || Message::Tick);
+            self.timer
+                .replace((deadline, timer.abort_handle()))
+                .inspect(|(_, earlier)| earlier.abort());
+        }
+        self.outbox.drain(..)
     }
 }
-
-/// Returns when a machine is gone: it was stopped, or it panicked.
-pub(crate) async fn gone<In: Send + 'static>(actor: &ActorRef<Mail<In>>) {
-    let _ = actor.get_cell().wait(None).await;
-}
-
-/// Effects of the three cluster machines go through the wiring to the switchboard.
-pub(crate) struct Wired<F> {
-    /// Where deliveries go.
-    pub(crate) board: Arc<Dispatcher>,
-    /// Names the machine an effect comes from.
-    pub(crate) effect: F,
-}
-
-impl<Out, F> Perform<Out> for Wired<F>
-where
-    Out: Send + 'static,
-    F: Fn(Out) -> wiring::Effect + Send + Sync + 'static,
-{
-    fn perform(&self, effects: &mut Vec<Out>) {
-        let mut deliveries = Vec::new();
-        for effect in effects.drain(..) {
-            wiring::deliver((self.effect)(effect), &mut deliveries);
-        }
-        for delivery in deliveries {
-            self.board.dispatch(delivery);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests;

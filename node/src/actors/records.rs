@@ -1,56 +1,139 @@
-//! The cluster's small replicated records, as the rest of the node uses them.
+//! The records actor: the cluster's small replicated records, and the thread that writes this node's copies.
 
 pub(crate) mod disk;
+#[cfg(test)]
+mod tests;
 
 use crate::actors::dispatch::Dispatcher;
+use crate::actors::machine::{Driver, Message};
+use crate::actors::messages::{RecordsCall, RecordsMessage};
 use protocol::state::{Kept, RecordId, RecordKey, RecordKind, StateError, VALUE_MAX};
 use protocol::time::Span;
-use serde_json::{Value, json};
+use ractor::{Actor, ActorProcessingErr, ActorRef};
 use state::{Answer, Deleted, In};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::sync::Semaphore;
-use wiring::Input;
+use tokio::sync::{Semaphore, oneshot};
+use wiring::{Delivery, Effect};
 
 /// Calls under way from this node; more wait.
 const CALLS_MAX: usize = 64;
 
-/// What this node holds, for `status`.
-pub(crate) fn told(held: &state::Stats) -> Value {
-    let kinds = RecordKind::ALL.iter().zip(&held.kinds).map(|(kind, held)| {
-        let counts = json!({
-            "records": held.records, "deletions": held.deletions, "bytes": held.bytes,
+pub(crate) struct Records;
+
+pub(crate) struct State {
+    records: Driver<state::State>,
+    writer: Option<disk::Writer>,
+    dispatcher: Arc<Dispatcher>,
+    callers: BTreeMap<u64, oneshot::Sender<Answer>>,
+    next_call: u64,
+}
+
+impl State {
+    pub(crate) fn new(
+        records: Driver<state::State>,
+        writer: disk::Writer,
+        dispatcher: Arc<Dispatcher>,
+    ) -> Self {
+        Self { records, writer: Some(writer), dispatcher, callers: BTreeMap::new(), next_call: 0 }
+    }
+}
+
+impl Actor for Records {
+    type Msg = RecordsMessage;
+    type State = State;
+    type Arguments = State;
+
+    async fn pre_start(
+        &self,
+        _: ActorRef<Self::Msg>,
+        state: State,
+    ) -> Result<State, ActorProcessingErr> {
+        Ok(state)
+    }
+
+    async fn post_start(
+        &self,
+        me: ActorRef<Self::Msg>,
+        state: &mut State,
+    ) -> Result<(), ActorProcessingErr> {
+        state.dispatcher.connected().await;
+        let _ = me.cast(Message::Tick);
+        Ok(())
+    }
+
+    async fn handle(
+        &self,
+        me: ActorRef<Self::Msg>,
+        message: Self::Msg,
+        state: &mut State,
+    ) -> Result<(), ActorProcessingErr> {
+        let State { records, writer, dispatcher, callers, next_call } = state;
+        match records.handle(message) {
+            Some(RecordsCall::Record(input, caller)) => {
+                callers.insert(*next_call, caller);
+                records.input(input(*next_call));
+                *next_call += 1;
+            }
+            Some(RecordsCall::Stats(caller)) => {
+                let _ = caller.send((records.machine.stats(), *records.machine.counters()));
+            }
+            None => {}
+        }
+        dispatcher.dispatch(records.finish(&me).map(Effect::State), |delivery| {
+            match (delivery, &writer) {
+                (Delivery::Record(op), Some(writer)) => writer.submit(op),
+                (Delivery::Answered { call, answer }, _) => {
+                    drop(callers.remove(&call).map(|caller| caller.send(answer)));
+                }
+                _ => {}
+            }
         });
-        (kind.name().to_owned(), counts)
-    });
-    json!({
-        "records": held.records,
-        "deletions": held.deletions,
-        "bytes": held.bytes,
-        "kinds": kinds.collect::<serde_json::Map<_, _>>(),
-    })
+        Ok(())
+    }
+
+    async fn post_stop(
+        &self,
+        _: ActorRef<Self::Msg>,
+        state: &mut State,
+    ) -> Result<(), ActorProcessingErr> {
+        let writer = state.writer.take();
+        Ok(tokio::task::spawn_blocking(move || writer.into_iter().for_each(disk::Writer::finish))
+            .await?)
+    }
 }
 
 /// Reads and writes records of the whole cluster from this node.
 #[derive(Clone)]
-pub(crate) struct StateHandle {
-    board: Arc<Dispatcher>,
+pub(crate) struct RecordsRef {
+    actor: ActorRef<RecordsMessage>,
     calls: Arc<Semaphore>,
-    last: Arc<AtomicU64>,
 }
 
-impl StateHandle {
-    /// A handle on the machine behind the board.
-    pub(crate) fn new(board: Arc<Dispatcher>) -> Self {
-        Self { board, calls: Arc::new(Semaphore::new(CALLS_MAX)), last: Arc::default() }
+impl RecordsRef {
+    pub(crate) fn new(actor: ActorRef<RecordsMessage>) -> Self {
+        Self { actor, calls: Arc::new(Semaphore::new(CALLS_MAX)) }
     }
 
-    async fn call(&self, make: impl FnOnce(u64) -> In) -> Result<Answer, StateError> {
+    async fn ask<T>(&self, call: impl FnOnce(oneshot::Sender<T>) -> RecordsCall) -> Option<T> {
+        let (caller, answer) = oneshot::channel();
+        self.actor.cast(Message::Call(call(caller))).ok()?;
+        answer.await.ok()
+    }
+
+    /// What this node holds and has counted.
+    pub(crate) async fn stats(&self) -> Option<(state::Stats, state::Counters)> {
+        self.ask(RecordsCall::Stats).await
+    }
+
+    async fn call(
+        &self,
+        input: impl FnOnce(u64) -> In + Send + 'static,
+    ) -> Result<Answer, StateError> {
         let _permit = self.calls.acquire().await.map_err(|_| StateError::Stopped)?;
-        let call = self.last.fetch_add(1, Ordering::Relaxed);
-        let answer = self.board.expect_answer(call);
-        self.board.send(Input::State(make(call)));
-        answer.await.map_err(|_| StateError::Stopped)
+        self.ask(|caller| RecordsCall::Record(Box::new(input), caller))
+            .await
+            .ok_or(StateError::Stopped)
     }
 
     /// Writes a record that lives for `ttl` (at most [`protocol::state::TTL_MAX`]); replaces an
@@ -72,7 +155,7 @@ impl StateHandle {
             return Err(StateError::TooLong(value.len()));
         }
         let id = RecordId { key, kind };
-        match self.call(|call| In::Put { call, id, value, ttl }).await? {
+        match self.call(move |call| In::Put { call, id, value, ttl }).await? {
             Answer::Put(result) => result,
             Answer::Got(_) | Answer::Deleted(_) => Err(StateError::Stopped),
         }
@@ -89,7 +172,7 @@ impl StateHandle {
         key: RecordKey,
     ) -> Result<Option<Vec<u8>>, StateError> {
         let id = RecordId { key, kind };
-        match self.call(|call| In::Get { call, id }).await? {
+        match self.call(move |call| In::Get { call, id }).await? {
             // "Not there" is always confirmed; a value may be the only copy that could be reached.
             Answer::Got(result) => result.map(|found| found.value),
             Answer::Put(_) | Answer::Deleted(_) => Err(StateError::Stopped),
@@ -106,12 +189,9 @@ impl StateHandle {
         key: RecordKey,
     ) -> Result<bool, StateError> {
         let id = RecordId { key, kind };
-        match self.call(|call| In::Delete { call, id }).await? {
+        match self.call(move |call| In::Delete { call, id }).await? {
             Answer::Deleted(result) => result.map(|deleted| deleted != Deleted::Absent),
             Answer::Put(_) | Answer::Got(_) => Err(StateError::Stopped),
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

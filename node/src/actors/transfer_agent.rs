@@ -1,4 +1,127 @@
-//! The transfer agent.
+//! The transfer agent: owns the connections to peers, and the fetches and uploads of blocks. The bytes go from
+//! pool to socket to pool, never through its mailbox.
 
 pub(crate) mod fetches;
 pub(crate) mod host;
+
+use crate::actors::messages::TransferMessage;
+use crate::cluster::peers::Peers;
+use fetches::Fetches;
+use host::Services;
+use protocol::event::MemberState;
+use protocol::id::NodeId;
+use protocol::op::FetchOp;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use std::sync::Arc;
+use wiring::Input;
+
+pub(crate) struct TransferAgent;
+
+pub(crate) struct State {
+    pub(crate) peers: Peers,
+    pub(crate) fetches: Fetches,
+    /// What peers get from this node, for as long as this actor lives.
+    pub(crate) services: Arc<Services>,
+}
+
+impl State {
+    fn fetch(&mut self, op: FetchOp) {
+        let (requests, local) = (&self.services.requests, &self.services.requests.local);
+        let pool =
+            op.blocks.first().and_then(|(key, _)| self.services.dram.get(&key.storage)).cloned();
+        let bucket = local.bucket.clone().filter(|_| op.from == protocol::kv::BUCKET);
+        let (peers, purges, deadline) =
+            (self.peers.clone(), requests.purges.clone(), local.clock.instant(op.deadline));
+        self.fetches.start(op, move |op, progress| async move {
+            let Some(pool) = pool else { return };
+            if let Some(bucket) = bucket {
+                return bucket.fetch(&op, &pool, deadline, &progress).await;
+            }
+            // A peer that has missed a purge may still have its blocks.
+            if tokio::time::timeout_at(deadline.into(), purges.share(op.from)).await == Ok(Ok(())) {
+                let addresses = peers.members.roster.addresses(&op.from);
+                peers.transfer.fetch(op, &addresses, pool, deadline, progress).await;
+            }
+        });
+    }
+
+    /// The block manager bounds the number of uploads. They go on while the node stops, which waits for them.
+    fn upload(&self, upload: kvstore::Upload) {
+        let local = &self.services.requests.local;
+        let target =
+            local.bucket.clone().zip(self.services.dram.get(&upload.block.key.storage).cloned());
+        let block_manager = local.block_manager.clone();
+        tokio::spawn(async move {
+            let op = upload.op;
+            if let Some((bucket, pool)) = target {
+                bucket.store.upload(&pool, upload).await;
+            }
+            block_manager.send(kvstore::In::Uploaded(op));
+        });
+    }
+
+    /// Keeps the connections in step with a member's state.
+    fn follow(&self, member: NodeId, state: MemberState, restarted: bool) {
+        let Peers { members, transfer } = self.peers.clone();
+        if restarted {
+            // Connections to its earlier process are dead, and that one's failures say nothing of this one.
+            transfer.disconnect(&member);
+            transfer.readmit(&member);
+        }
+        match state {
+            // Connects ahead of need, so that the round trip is known before the first fetch is priced.
+            MemberState::Alive => drop(tokio::spawn(async move {
+                if let Err(error) = transfer.warm(member, &members.roster.addresses(&member)).await
+                {
+                    tracing::debug!(peer = %member.short(), %error, "no connection to the peer yet");
+                }
+            })),
+            MemberState::Dead | MemberState::Left => transfer.disconnect(&member),
+            MemberState::Suspect | MemberState::Draining => {}
+        }
+    }
+
+    fn report_paths(&self) {
+        for path in self.peers.transfer.paths() {
+            self.services.requests.dispatcher.send(Input::Router(router::In::Path {
+                node: path.node,
+                rtt_ms: path.rtt_ms.unwrap_or(0.0) as f32,
+                bytes_s: path.bandwidth_bytes_s.unwrap_or(0.0),
+                reachable: path.quarantined_ms.is_none_or(|left| left == 0),
+            }));
+        }
+    }
+}
+
+impl Actor for TransferAgent {
+    type Msg = TransferMessage;
+    type State = State;
+    type Arguments = State;
+
+    async fn pre_start(
+        &self,
+        _: ActorRef<Self::Msg>,
+        state: State,
+    ) -> Result<State, ActorProcessingErr> {
+        Ok(state)
+    }
+
+    async fn handle(
+        &self,
+        _: ActorRef<Self::Msg>,
+        message: Self::Msg,
+        state: &mut State,
+    ) -> Result<(), ActorProcessingErr> {
+        match message {
+            TransferMessage::Fetch(op) => state.fetch(op),
+            TransferMessage::CancelFetch(op) => state.fetches.cancel(op),
+            TransferMessage::Upload(upload) => state.upload(*upload),
+            TransferMessage::Member { member, state: now, restarted } => {
+                state.follow(member, now, restarted);
+            }
+            TransferMessage::Renewed => state.peers.transfer.set_hello(state.peers.members.hello()),
+            TransferMessage::ReportPaths => state.report_paths(),
+        }
+        Ok(())
+    }
+}

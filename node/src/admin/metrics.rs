@@ -1,69 +1,23 @@
 //! `/metrics`: the parts' plain counters in the OpenMetrics text format.
 
+use crate::admin::status::{Sources, state_name};
+use crate::admin::types::{CLASSES, tier_name};
+use crate::cluster::members::Members;
 use crate::engines::table::Engines;
-use crate::node::Node;
+use crate::requests::tally::Tally;
+use axum::extract::State;
+use axum::response::IntoResponse;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use protocol::block::Tier;
 use protocol::event::MemberState;
-use protocol::prompt::{PromptSources, StreamItem};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
 use tiers::nvme::{NvmeState, NvmeStatus};
 use transfer::{PathStats, Via};
-
-/// What the node itself counts; all grow only.
-#[derive(Default)]
-pub(crate) struct Tally {
-    /// Requests that entered here and got a stream.
-    pub(crate) served: AtomicU64,
-    /// Requests that entered here and got none.
-    pub(crate) refused: AtomicU64,
-    /// Tries that were placed again elsewhere.
-    pub(crate) replaced: AtomicU64,
-    /// Times that a stream went on in another attempt.
-    resumed: AtomicU64,
-    /// Streams that ended in failure.
-    pub(crate) broken: AtomicU64,
-    /// Prompt tokens of finished requests that entered here: gpu, dram, nvme, peer, computed.
-    prompt: [AtomicU64; 5],
-    /// Output tokens of those.
-    output: AtomicU64,
-}
-
-impl Tally {
-    /// Counts an item of a stream that entered here.
-    pub(crate) fn item(&self, item: &StreamItem) {
-        match item {
-            StreamItem::Started(_)
-            | StreamItem::Tokens(_)
-            | StreamItem::Logprobs(_)
-            | StreamItem::PinsEnd(_) => {}
-            StreamItem::Resumed(_) => Self::count(&self.resumed),
-            StreamItem::Failed(_) => Self::count(&self.broken),
-            StreamItem::Finished(finish) => {
-                self.add_prompt(&finish.prompt);
-                self.output.fetch_add(finish.output_tokens.into(), Ordering::Relaxed);
-            }
-        }
-    }
-
-    fn add_prompt(&self, sources: &PromptSources) {
-        let parts = [sources.gpu, sources.dram, sources.nvme, sources.peer, sources.computed];
-        for (total, part) in self.prompt.iter().zip(parts) {
-            total.fetch_add(u64::from(part), Ordering::Relaxed);
-        }
-    }
-
-    /// Counts one more.
-    pub(crate) fn count(counter: &AtomicU64) {
-        counter.fetch_add(1, Ordering::Relaxed);
-    }
-}
 
 const PREFIX: &str = "dynamo_node";
 
@@ -141,7 +95,7 @@ fn requests(registry: &mut Registry, tally: &Tally) {
 }
 
 fn engines(registry: &mut Registry, engines: &Engines) {
-    let queues: Vec<_> = engines.lives().map(|life| life.queue.stats()).collect();
+    let queues: Vec<_> = engines.running().map(|it| it.queue.stats()).collect();
     let waiting = queues.iter().map(|queue| queue.waiting).sum();
     gauge(registry, "queue_requests", "Requests waiting for an engine on this node", waiting);
     let tokens = queues.iter().map(|queue| queue.waiting_tokens).sum();
@@ -160,29 +114,14 @@ fn engines(registry: &mut Registry, engines: &Engines) {
     counter(registry, "engine_deaths", "Times that an engine of this node died or hung", deaths);
 }
 
-fn members(registry: &mut Registry, node: &Node) {
-    let views = node.views.read().unwrap_or_else(PoisonError::into_inner);
+fn members(registry: &mut Registry, members: &Members) {
+    use MemberState::{Alive, Dead, Draining, Left, Suspect};
+    let views = members.views.read();
     let count = |state| views.values().filter(|view| view.state == state).count() as u64;
-    let states = [
-        ("alive", count(MemberState::Alive)),
-        ("suspect", count(MemberState::Suspect)),
-        ("draining", count(MemberState::Draining)),
-        ("left", count(MemberState::Left)),
-        ("dead", count(MemberState::Dead)),
-    ];
+    let states =
+        [Alive, Suspect, Draining, Left, Dead].map(|state| (state_name(state), count(state)));
     labelled(registry, "members", "Members by state as this node sees them", "state", states);
 }
-
-pub(crate) fn tier_name(tier: Tier) -> &'static str {
-    match tier {
-        Tier::Engine(_) => "gpu",
-        Tier::Dram => "dram",
-        Tier::Nvme => "nvme",
-    }
-}
-
-/// The names of [`protocol::block::BlockClass`], in order.
-pub(crate) const CLASSES: [&str; 5] = ["system", "tools", "context", "reasoning", "output"];
 
 fn counters<'a>(
     registry: &mut Registry,
@@ -439,52 +378,53 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
     counter(registry, "fetched_bytes", "Bytes of blocks fetched from peers and verified", fetched);
 }
 
-/// All metrics as text.
-pub(crate) async fn render(node: &Arc<Node>) -> String {
+pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> impl IntoResponse {
+    let (entry, local) = (&sources.requests, &sources.requests.local);
     let mut registry = Registry::with_prefix(PREFIX);
-    requests(&mut registry, &node.tally);
-    let fallbacks = node.python.as_ref().map_or(0, policy::Policy::fallbacks);
+    requests(&mut registry, &entry.tally);
+    let fallbacks = entry.python.as_ref().map_or(0, policy::Policy::fallbacks);
     counter(
         &mut registry,
         "policy_fallbacks",
         "Requests that the Python policy did not place in time",
         fallbacks,
     );
-    members(&mut registry, node);
-    paths(&mut registry, &node.transfer.paths());
-    engines(&mut registry, &node.engines);
-    let index = node.requests.index.stats();
+    members(&mut registry, &local.members);
+    paths(&mut registry, &entry.transfer.paths());
+    engines(&mut registry, &local.engines);
+    let index = local.context.index.stats();
     gauge(&mut registry, "index_entries", "Entries of the block index", index.entries);
     gauge(&mut registry, "index_bytes", "Memory used by the block index in bytes", index.bytes);
-    let stores = crate::admin::status::store_stats(node).await;
+    let stores = local.block_manager.stats().await;
     store(&mut registry, &stores);
     retention(&mut registry, &stores);
-    if let Some(bucket) = &node.bucket {
+    if let Some(bucket) = &local.bucket {
         counters(
             &mut registry,
             "bucket_blocks",
             "Blocks of the bucket, by outcome",
             "result",
-            bucket.counts(),
+            bucket.store.counts(),
         );
     }
     disk(&mut registry, &stores);
-    if let Some(status) = crate::admin::status::disk(node).await {
+    if let Some(status) = sources.disk().await {
         disk_state(&mut registry, &status);
     }
-    if let Some((held, counted)) = crate::admin::status::records(node).await {
+    if let Some((held, counted)) = sources.records.stats().await {
         records(&mut registry, &held, &counted);
     }
     let mut text = String::new();
-    match encode(&mut text, &registry) {
-        Ok(()) => text,
-        Err(error) => format!("# the metrics could not be written: {error}\n"),
+    if let Err(error) = encode(&mut text, &registry) {
+        text = format!("# the metrics could not be written: {error}\n");
     }
+    ([("content-type", "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use protocol::prompt::PromptSources;
     use std::collections::BTreeSet;
 
     #[test]

@@ -1,104 +1,73 @@
 //! `/admin/v1`: the verbs of operators, for loopback callers or with the admin key.
 
-use crate::http::access::is_local_program;
-use crate::node::Node;
-use axum::extract::{ConnectInfo, DefaultBodyLimit, Query, Request, State};
+use crate::actors::messages::{FrontendMessage, Routes};
+use crate::admin::blocks::BlockRoutes;
+use crate::admin::guard::{self, Answer, Guard, Problem};
+use crate::admin::status::Sources;
+use crate::admin::types::{Ticket, Token, TokenRequest};
+use crate::admin::{blocks, explain, metrics, status, usage};
+use crate::blocks::removals::Removals;
+use crate::cluster::admission::issue_token;
+use crate::cluster::members::Members;
+use crate::config::Config;
+use crate::requests::view::View;
+use audit::{Audit, Page};
+use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::StatusCode;
-use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use common::files;
-use serde::Deserialize;
-use serde_json::{Value, json};
-use std::net::SocketAddr;
+use ractor::ActorRef;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tokio::sync::oneshot;
+use zeroize::Zeroizing;
 
-/// The admin verbs as an HTTP router.
-pub(crate) fn router(node: Arc<Node>) -> Router {
-    Router::new()
-        .route("/admin/v1/status", get(status))
-        .route("/admin/v1/ticket", get(ticket))
-        .route("/admin/v1/token", post(token))
-        .route("/admin/v1/route/explain", post(explain))
-        .route("/admin/v1/drain", post(drain).delete(cancel_drain))
-        .route("/admin/v1/leave", post(leave))
-        .route("/admin/v1/audit", get(audit))
-        .route("/admin/v1/usage", get(crate::admin::usage::serve))
-        .merge(crate::admin::blocks::routes())
-        .route_layer(DefaultBodyLimit::disable())
-        .route_layer(axum::middleware::from_fn_with_state(node.clone(), read_body))
-        .route_layer(axum::middleware::from_fn_with_state(node.clone(), guard))
-        .with_state(node)
+/// The parts that the routes use; each route gets its own.
+pub(crate) struct Parts {
+    pub(crate) admin_key: Zeroizing<String>,
+    pub(crate) view: Arc<View>,
+    pub(crate) audit: Arc<Audit>,
+    pub(crate) removals: Arc<Removals>,
+    pub(crate) frontend: ActorRef<FrontendMessage>,
+    pub(crate) engine_warnings: Vec<String>,
 }
 
-/// Reads a body as a file is read, within the API's limit.
-async fn read_body(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
-    // Release 7366b15 took 2 MiB here, whatever the setting.
-    let mib = node.config.http.max_body_mib.max(2);
-    let (head, body) = request.into_parts();
-    let Ok(bytes) = axum::body::to_bytes(body, (mib as usize) << 20).await else {
-        let why = format!("the request body is over the limit of {mib} MiB (http.max_body_mib)");
-        return problem(StatusCode::PAYLOAD_TOO_LARGE, why);
+pub(crate) fn routes(parts: Parts, config: &Config) -> Routes {
+    let Parts { admin_key, view, audit: log, removals, frontend, engine_warnings } = parts;
+    let (requests, records, gossip_batch_ms) =
+        (view.requests.clone(), view.records.clone(), config.gossip.batch_ms);
+    let guard = Guard { key: blake3::hash(admin_key.as_bytes()), events: requests.events.clone() };
+    let guard = from_fn_with_state(Arc::new(guard), guard::guard);
+    let blocks = BlockRoutes {
+        orders: requests.orders.clone(),
+        purges: requests.purges.clone(),
+        bucket: requests.local.bucket.clone(),
+        events: requests.events.clone(),
+        has_keys: config.http.keys.is_some(),
     };
-    match files::to_utf8(bytes.into()) {
-        Ok(bytes) => as_json(next.run(Request::from_parts(head, bytes.into())).await).await,
-        Err(error) => problem(StatusCode::BAD_REQUEST, format!("cannot read the body: {error}")),
-    }
-}
-
-/// The framework refuses a wrong body or query in plain text; all other errors here are JSON.
-async fn as_json(response: Response) -> Response {
-    let (status, kind) = (response.status(), response.headers().get("content-type"));
-    if !status.is_client_error() || kind.is_none_or(|kind| kind == "application/json") {
-        return response;
-    }
-    let text = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
-    problem(status, String::from_utf8_lossy(&text))
-}
-
-/// Lets loopback callers pass, and those with the admin key.
-pub(crate) async fn guard(
-    State(node): State<Arc<Node>>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let key = request
-        .headers()
-        .get("authorization")
-        .and_then(|value| value.to_str().ok())
-        .and_then(|value| value.split_once(' '))
-        .and_then(|(scheme, key)| {
-            scheme.eq_ignore_ascii_case("bearer").then(|| files::unquote(key))
-        })
-        .filter(|key| !key.is_empty());
-    let local = is_local_program(&peer, request.headers());
-    if local || key.is_some_and(|key| node.admin_key_is(key)) {
-        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-        let response = next.run(request).await;
-        if method != axum::http::Method::GET && !path.ends_with("explain") {
-            let (method, status) = (method.as_str(), response.status().as_u16());
-            node.audit.note(
-                "admin",
-                json!({ "method": method, "path": path, "from": peer.ip(), "status": status }),
-            );
-        }
-        return response;
-    }
-    problem(
-        StatusCode::FORBIDDEN,
-        "this endpoint needs a direct loopback connection (no proxy) or the node's admin key \
-         (Authorization: Bearer …; the key is in DATA_DIR/admin-key)",
-    )
-}
-
-pub(crate) fn problem(status: StatusCode, message: impl std::fmt::Display) -> Response {
-    (status, Json(json!({ "error": { "message": message.to_string() } }))).into_response()
-}
-
-async fn status(State(node): State<Arc<Node>>) -> Json<Value> {
-    Json(node.status().await)
+    let sources =
+        Arc::new(Sources { requests, records, audit: log, engine_warnings, gossip_batch_ms });
+    let (members, volatile_lines) =
+        (&sources.requests.local.members, config.http.volatile_lines.clone());
+    let admin = Router::new()
+        .route("/admin/v1/status", get(status::serve).with_state(sources.clone()))
+        .route("/admin/v1/ticket", get(ticket).with_state(members.clone()))
+        .route("/admin/v1/token", post(token).with_state(members.clone()))
+        .route(
+            "/admin/v1/route/explain",
+            post(explain::serve).with_state((view.clone(), volatile_lines)),
+        )
+        .route("/admin/v1/drain", post(drain).delete(cancel_drain).with_state(frontend.clone()))
+        .route("/admin/v1/leave", post(leave).with_state(frontend))
+        .route("/admin/v1/audit", get(audit).with_state((sources.audit.clone(), removals)))
+        .route("/admin/v1/usage", get(usage::serve).with_state(sources.requests.usage.clone()))
+        .merge(blocks::routes(blocks))
+        .route_layer(DefaultBodyLimit::disable())
+        .route_layer(from_fn_with_state(config.http.max_body_mib, guard::read_body))
+        .route_layer(guard.clone());
+    let metrics = Router::new().route("/metrics", get(metrics::serve)).with_state(sources);
+    Routes { cluster: view, admin, metrics: [metrics.clone(), metrics.route_layer(guard)] }
 }
 
 #[derive(Deserialize)]
@@ -106,53 +75,68 @@ struct AuditFile {
     file: Option<u64>,
 }
 
-async fn audit(State(node): State<Arc<Node>>, Query(wanted): Query<AuditFile>) -> Response {
-    node.audit_removals().await;
-    match node.audit.page(wanted.file).await {
-        Ok(page) => Json(page).into_response(),
-        Err(why) => problem(StatusCode::INTERNAL_SERVER_ERROR, why),
+async fn audit(
+    State((audit, removals)): State<(Arc<Audit>, Arc<Removals>)>,
+    Query(wanted): Query<AuditFile>,
+) -> Answer<Page> {
+    removals.report().await;
+    audit
+        .page(wanted.file)
+        .await
+        .map(Json)
+        .map_err(|why| Problem(StatusCode::INTERNAL_SERVER_ERROR, why))
+}
+
+/// A ticket holds nothing secret.
+async fn ticket(State(members): State<Arc<Members>>) -> Json<Ticket> {
+    let (membership, addresses) = (members.membership(), members.contact.cluster.join(","));
+    Json(Ticket {
+        ticket: format!("dnt1-{}-{}@{addresses}", membership.cluster(), membership.issuer),
+    })
+}
+
+async fn token(
+    State(members): State<Arc<Members>>,
+    Json(wanted): Json<TokenRequest>,
+) -> Answer<Token> {
+    let addresses = members.contact.cluster.clone();
+    match issue_token(&members.membership(), addresses, wanted.hours, wanted.uses, wanted.issuer) {
+        Ok(token) => Ok(Json(Token { token: token.to_string() })),
+        Err(error) => Err(Problem(StatusCode::CONFLICT, error.to_string())),
     }
 }
 
-async fn ticket(State(node): State<Arc<Node>>) -> Json<Value> {
-    Json(json!({ "ticket": node.ticket() }))
+#[derive(Serialize)]
+struct Draining {
+    draining: bool,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TokenBody {
-    hours: u64,
-    uses: u32,
-    issuer: bool,
-}
-
-async fn token(State(node): State<Arc<Node>>, Json(body): Json<TokenBody>) -> Response {
-    match node.issue_token(body.hours, body.uses, body.issuer) {
-        Ok(token) => Json(json!({ "token": token.as_str() })).into_response(),
-        Err(fault) => problem(StatusCode::CONFLICT, fault),
+async fn set_draining(frontend: &ActorRef<FrontendMessage>, draining: bool) -> Answer<Draining> {
+    let (reply, done) = oneshot::channel();
+    let _ = frontend.cast(FrontendMessage::SetDraining(draining, reply));
+    match done.await {
+        Ok(true) => Ok(Json(Draining { draining })),
+        _ => Err(Problem(
+            StatusCode::CONFLICT,
+            "this node is stopping; start it again afterwards".into(),
+        )),
     }
 }
 
-async fn explain(State(node): State<Arc<Node>>, Json(body): Json<Value>) -> Response {
-    match node.explain(body).await {
-        Ok(explanation) => Json(explanation).into_response(),
-        Err(message) => problem(StatusCode::BAD_REQUEST, message),
-    }
+async fn drain(State(frontend): State<ActorRef<FrontendMessage>>) -> Answer<Draining> {
+    set_draining(&frontend, true).await
 }
 
-async fn drain(State(node): State<Arc<Node>>) -> Json<Value> {
-    node.set_draining(true).await;
-    Json(json!({ "draining": true }))
+async fn cancel_drain(State(frontend): State<ActorRef<FrontendMessage>>) -> Answer<Draining> {
+    set_draining(&frontend, false).await
 }
 
-async fn cancel_drain(State(node): State<Arc<Node>>) -> Response {
-    match node.set_draining(false).await {
-        true => Json(json!({ "draining": false })).into_response(),
-        false => problem(StatusCode::CONFLICT, "this node is stopping; start it again afterwards"),
-    }
+#[derive(Serialize)]
+struct Leaving {
+    leaving: bool,
 }
 
-async fn leave(State(node): State<Arc<Node>>) -> Json<Value> {
-    node.begin_leave(true);
-    Json(json!({ "leaving": true }))
+async fn leave(State(frontend): State<ActorRef<FrontendMessage>>) -> Json<Leaving> {
+    let _ = frontend.cast(FrontendMessage::Leave { for_good: true });
+    Json(Leaving { leaving: true })
 }

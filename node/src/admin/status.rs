@@ -1,138 +1,43 @@
-//! What `status` shows.
+//! `/admin/v1/status`
 
-use crate::actors::machine::Mail;
+use crate::actors::records::RecordsRef;
+use crate::admin::types::{self, Status};
 use crate::engines::table::Supervised;
-use crate::node::Node;
-use kvstore::Stores;
-use protocol::block::Tier;
-use protocol::event::{MemberState, MemberView};
+use crate::requests::attempt::Local;
+use crate::requests::entry::Requests;
+use audit::Audit;
+use axum::Json;
+use axum::extract::State;
+use protocol::event::{EngineReport, MemberState, MemberView};
+use protocol::state::RecordKind;
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
-use serde_json::{Value, json};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tiers::nvme::{IoMode, NvmeState, NvmeStatus};
-use transfer::{PathStats, Via};
-
-/// Asks the block manager for the counters of each storage namespace.
-pub(crate) async fn store_stats(node: &Node) -> Vec<kvstore::Stats> {
-    let (sender, answer) = tokio::sync::oneshot::channel();
-    let question = move |machine: &dyn std::any::Any| {
-        if let Some(stores) = machine.downcast_ref::<Stores>() {
-            let _ = sender.send(stores.stats());
-        }
-    };
-    let _ = node.board.machines().map(|it| it.store.cast(Mail::Ask(Box::new(question))).is_ok());
-    answer.await.unwrap_or_default()
-}
-
-/// Asks the machine of replicated records what it holds and has counted.
-pub(crate) async fn records(node: &Node) -> Option<(state::Stats, state::Counters)> {
-    let (sender, answer) = tokio::sync::oneshot::channel();
-    let question = move |machine: &dyn std::any::Any| {
-        if let Some(state) = machine.downcast_ref::<state::State>() {
-            let _ = sender.send((state.stats(), *state.counters()));
-        }
-    };
-    node.board.machines()?.state.cast(Mail::Ask(Box::new(question))).ok()?;
-    answer.await.ok()
-}
-
-/// Blocks held: engine, DRAM, NVMe.
-pub(crate) async fn blocks(node: &Node) -> [u64; 3] {
-    let mut held = [0; 3];
-    for tier in store_stats(node).await.into_iter().flat_map(|stats| stats.tiers) {
-        let place = match tier.tier {
-            Tier::Engine(_) => 0,
-            Tier::Dram => 1,
-            Tier::Nvme => 2,
-        };
-        held[place] += u64::from(tier.blocks);
-    }
-    held
-}
-
-fn state(state: MemberState) -> &'static str {
-    match state {
-        MemberState::Alive => "alive",
-        MemberState::Suspect => "suspect",
-        MemberState::Draining => "draining",
-        MemberState::Left => "left",
-        MemberState::Dead => "dead",
-    }
-}
-
-/// How a member is reached from here: `quic`, or `tls-tcp` where UDP does not get through.
-fn path(path: &PathStats) -> Value {
-    json!({
-        "via": path.via.map(Via::name),
-        "rtt_ms": path.rtt_ms,
-        "bandwidth_mb_s": path.bandwidth_bytes_s.map(|rate| rate / 1e6),
-        "failures": path.failures,
-        "corrupt": path.corrupt,
-        "quarantined_ms": path.quarantined_ms,
-    })
-}
-
-fn member(view: &MemberView, paths: &[PathStats]) -> Value {
-    let to = paths.iter().find(|path| path.node == view.node);
-    let engines: Vec<Value> = view
-        .engines
-        .iter()
-        .map(|engine| {
-            let load = &engine.load;
-            json!({
-                "name": format!("{}/{}", engine.kind, engine.engine.0),
-                "role": view.profile.engine(engine.engine).role,
-                "model": engine.model,
-                "load": {
-                    "running": load.running,
-                    "waiting": load.waiting,
-                    "seats": load.seats,
-                    "prefill_tokens": load.prefill_tokens,
-                    "active_blocks": load.active_blocks,
-                    "total_blocks": load.total_blocks,
-                    "prefill_tokens_s": load.prefill_rate,
-                    "decode_ms": load.decode_ms,
-                },
-            })
-        })
-        .collect();
-    json!({
-        "id": view.node.to_string(),
-        "state": state(view.state),
-        "http": view.contact.http,
-        "address": view.contact.cluster.first(),
-        "wire": view.version,
-        "site": view.contact.site,
-        "labels": view.profile.labels,
-        "taints": view.profile.taints,
-        "incarnation": view.incarnation.counter,
-        "path": to.map(path),
-        "engines": engines,
-        "blocks": { "gpu": view.blocks[0], "dram": view.blocks[1], "nvme": view.blocks[2] },
-    })
-}
-
-/// An engine of this node.
-fn engine(engine: &Supervised) -> Value {
-    let mut told = engine.life.as_ref().map_or_else(|| json!({}), |life| life.engine.details());
-    told["name"] = format!("{}/{}", engine.spec.kind, engine.spec.engine.0).into();
-    told["state"] = if engine.life.is_some() { "up" } else { "down" }.into();
-    told["deaths"] = engine.deaths.into();
-    told["last_failure"] = engine.failure.clone().into();
-    told
-}
+use transfer::PathStats;
 
 /// Longest wait for the NVMe tier's figures: a disk that hangs must not hang `status`.
 const DISK_WITHIN: Duration = Duration::from_secs(1);
 
-/// The figures of all NVMe tiers together; `None` without a tier, or when one does not answer.
-pub(crate) async fn disk(node: &Node) -> Option<NvmeStatus> {
-    let tiers: Vec<_> = node.board.disks().values().cloned().collect();
-    let asked =
-        tokio::task::spawn_blocking(move || tiers.iter().map(|tier| tier.status()).reduce(add));
-    tokio::time::timeout(DISK_WITHIN, asked).await.ok()?.ok()?
+/// What `status` and `/metrics` read.
+pub(crate) struct Sources {
+    pub(crate) requests: Arc<Requests>,
+    pub(crate) records: RecordsRef,
+    pub(crate) audit: Arc<Audit>,
+    /// Why engines of the configuration did not start, and what the others cannot do.
+    pub(crate) engine_warnings: Vec<String>,
+    pub(crate) gossip_batch_ms: u64,
+}
+
+impl Sources {
+    /// The figures of all NVMe tiers together; `None` without a tier, or when one does not answer.
+    pub(crate) async fn disk(&self) -> Option<NvmeStatus> {
+        let tiers = self.requests.local.block_manager.disks().await;
+        let asked =
+            tokio::task::spawn_blocking(move || tiers.iter().map(|tier| tier.status()).reduce(add));
+        tokio::time::timeout(DISK_WITHIN, asked).await.ok()?.ok()?
+    }
 }
 
 fn add(mut sum: NvmeStatus, other: NvmeStatus) -> NvmeStatus {
@@ -150,8 +55,74 @@ fn add(mut sum: NvmeStatus, other: NvmeStatus) -> NvmeStatus {
     sum
 }
 
-fn nvme(status: &NvmeStatus) -> Value {
-    let (state, reason) = match &status.state {
+pub(crate) fn state_name(state: MemberState) -> &'static str {
+    match state {
+        MemberState::Alive => "alive",
+        MemberState::Suspect => "suspect",
+        MemberState::Draining => "draining",
+        MemberState::Left => "left",
+        MemberState::Dead => "dead",
+    }
+}
+
+fn path(path: &PathStats) -> types::Path {
+    types::Path {
+        via: path.via.map(|via| via.name().into()),
+        rtt_ms: path.rtt_ms,
+        bandwidth_mb_s: path.bandwidth_bytes_s.map(|rate| rate / 1e6),
+        failures: path.failures,
+        corrupt: path.corrupt,
+        quarantined_ms: path.quarantined_ms,
+    }
+}
+
+fn member(view: &MemberView, paths: &[PathStats]) -> types::Member {
+    let engine =
+        |EngineReport { kind, engine, model, load, .. }: &EngineReport| types::MemberEngine {
+            name: format!("{kind}/{}", engine.0),
+            role: view.profile.engine(*engine).role,
+            model: model.clone(),
+            load: types::Load {
+                running: load.running,
+                waiting: load.waiting,
+                seats: load.seats,
+                prefill_tokens: load.prefill_tokens,
+                active_blocks: load.active_blocks,
+                total_blocks: load.total_blocks,
+                prefill_tokens_s: Some(load.prefill_rate),
+                decode_ms: Some(load.decode_ms),
+            },
+        };
+    let [gpu, dram, nvme] = view.blocks;
+    types::Member {
+        id: view.node.to_string(),
+        state: state_name(view.state).into(),
+        http: view.contact.http.clone(),
+        address: view.contact.cluster.first().cloned(),
+        wire: view.version,
+        site: view.contact.site.clone(),
+        labels: view.profile.labels.clone(),
+        taints: view.profile.taints.clone(),
+        incarnation: view.incarnation.counter,
+        path: paths.iter().find(|path| path.node == view.node).map(path),
+        engines: view.engines.iter().map(engine).collect(),
+        blocks: types::BlockCounts { gpu, dram, nvme },
+    }
+}
+
+fn engine(Supervised { spec, instance, deaths, failure }: Supervised) -> types::Engine {
+    let details = instance.as_ref().and_then(|it| serde_json::from_value(it.engine.details()).ok());
+    types::Engine {
+        name: format!("{}/{}", spec.kind, spec.engine.0),
+        state: if instance.is_some() { "up" } else { "down" }.into(),
+        deaths,
+        last_failure: failure,
+        ..details.unwrap_or_default()
+    }
+}
+
+fn nvme(status: NvmeStatus) -> types::Nvme {
+    let (state, reason) = match status.state {
         NvmeState::Serving => ("serving", None),
         NvmeState::Quarantined(reason) => ("quarantined", Some(reason)),
     };
@@ -159,45 +130,74 @@ fn nvme(status: &NvmeStatus) -> Value {
         IoMode::Direct => "direct",
         IoMode::Buffered => "buffered",
     };
-    json!({
-        "state": state,
-        "reason": reason,
-        "io": io,
-        "slots": status.slots,
-        "blocks": status.blocks,
-        "bytes": status.data_bytes,
-        "limit_bytes": status.limit,
-        "index_bytes": status.index_bytes,
-        "quarantines": status.quarantines,
-    })
+    types::Nvme {
+        state: state.into(),
+        reason,
+        io: io.into(),
+        slots: status.slots,
+        blocks: status.blocks,
+        bytes: status.data_bytes,
+        limit_bytes: status.limit,
+        index_bytes: status.index_bytes,
+        quarantines: status.quarantines,
+    }
 }
 
-impl Node {
-    /// The document that `status --json` prints.
-    pub(crate) async fn status(self: &Arc<Self>) -> Value {
-        let paths = self.transfer.paths();
-        let nodes: Vec<Value> = {
-            let views = self.views.read().unwrap_or_else(PoisonError::into_inner);
-            views.values().map(|view| member(view, &paths)).collect()
-        };
-        let index = self.requests.index.stats();
-        let (reach, level) = (self.reach(), self.level.load(Ordering::Relaxed));
-        let disk = disk(self).await;
-        let failure = self.bucket.iter().filter_map(|it| it.failure()).chain(self.audit.failure());
-        let left = json!({ "running": self.attempts(), "relaying": self.drain.earlier() });
-        json!({
-            "cluster": self.membership().cluster().to_string(),
-            "self": self.id.to_string(),
-            "alone": reach.alone,
-            "warnings": reach.warnings.iter().chain(&self.engine_warnings).cloned().chain(failure).collect::<Value>(),
-            "wire": { "version": VERSION, "min": VERSION_MIN, "level": level },
-            "nodes": nodes,
-            "engines": self.engines.all().iter().map(engine).collect::<Value>(),
-            "drain": self.drain.is_on().then_some(left),
-            "nvme": disk.as_ref().map(nvme),
-            "bucket": self.bucket.as_ref().map(|bucket| bucket.status()),
-            "records": records(self).await.map(|(held, _)| crate::actors::records::told(&held)),
-            "index": { "entries": index.entries, "bytes": index.bytes, "lag_ms": self.config.gossip.batch_ms },
-        })
-    }
+fn records((held, _): (state::Stats, state::Counters)) -> types::Records {
+    let kinds = RecordKind::ALL.iter().zip(held.kinds).map(|(kind, it)| {
+        let counts =
+            types::RecordCounts { records: it.records, deletions: it.deletions, bytes: it.bytes };
+        (kind.name().to_owned(), counts)
+    });
+    let all =
+        types::RecordCounts { records: held.records, deletions: held.deletions, bytes: held.bytes };
+    types::Records { all, kinds: kinds.collect() }
+}
+
+pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
+    let (nvme, records) =
+        (sources.disk().await.map(nvme), sources.records.stats().await.map(records));
+    let Local { members, engines, context, bucket, drain, .. } = &*sources.requests.local;
+    let (paths, index, reach) =
+        (sources.requests.transfer.paths(), context.index.stats(), members.reach.read().clone());
+    let bucket = bucket.as_ref().map(|bucket| types::Bucket {
+        folder: bucket.store.folder().into(),
+        failure: bucket.store.failure(),
+        latency_ms: bucket.price.lock().latency_ms(),
+        blocks: bucket.store.counts().map(|(outcome, count)| (outcome.into(), count)).into(),
+    });
+    let failures = bucket.iter().filter_map(|it| it.failure.clone()).chain(sources.audit.failure());
+    let work = drain.work(engines.attempts());
+    let nodes = members.views.read().values().map(|view| member(view, &paths)).collect();
+    let jobs = sources.requests.jobs.list().into_iter();
+    Json(Status {
+        cluster: members.membership().cluster().to_string(),
+        id: members.id.to_string(),
+        alone: reach.alone,
+        warnings: reach
+            .warnings
+            .into_iter()
+            .chain(sources.engine_warnings.clone())
+            .chain(failures)
+            .collect(),
+        wire: Some(types::Wire {
+            version: VERSION,
+            min: VERSION_MIN,
+            level: members.level.load(Ordering::Relaxed),
+        }),
+        nodes,
+        engines: engines.all().into_iter().map(engine).collect(),
+        drain: drain
+            .is_on()
+            .then_some(types::Remaining { running: work.attempts, relaying: work.earlier }),
+        nvme,
+        bucket,
+        records,
+        index: types::Index {
+            entries: index.entries,
+            bytes: index.bytes,
+            lag_ms: sources.gossip_batch_ms,
+        },
+        jobs: jobs.map(|(name, restarts)| types::Job { name, restarts }).collect(),
+    })
 }

@@ -1,10 +1,10 @@
 //! Engines of one model whose blocks have different forms: nothing that one computed serves another,
 //! and nothing fails, so somebody must say it.
 
+use parking_lot::Mutex;
 use protocol::block::StorageId;
 use protocol::event::EngineReport;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 
 /// Models and their forms that are remembered as told.
 const TOLD_MAX: usize = 256;
@@ -37,7 +37,7 @@ impl Forms {
         for report in reports {
             models.entry(report.routing).or_default().insert(report.storage, report);
         }
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.0.lock();
         let mut news = Vec::new();
         for (routing, forms) in models.into_iter().filter(|(_, forms)| forms.len() > 1) {
             if told.len() >= TOLD_MAX {

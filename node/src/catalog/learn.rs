@@ -1,9 +1,9 @@
 //! Fetches the cards and tokenizers of models that other nodes serve.
 
 use super::shelf::Shelf;
-use super::{Offer, Ready};
+use super::{Catalog, Offer, Ready};
 use crate::clock::Clock;
-use crate::node::Node;
+use crate::cluster::peers::Peers;
 use bytes::Bytes;
 use futures::FutureExt;
 use model::{Date, ModelError, OpenOptions, Processor};
@@ -19,8 +19,7 @@ use tokio::task::JoinSet;
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Longest pause.
 const AGAIN_MAX: Duration = Duration::from_secs(60);
-/// Pause after bytes that are as they are named and cannot be read here: the same would come again,
-/// and some MB of it.
+/// Retry delay for a verified blob that fails to parse: the same megabytes would come again.
 const UNREADABLE: Duration = Duration::from_secs(3600);
 /// Without news the members are looked at so often, to forget models that have gone.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
@@ -56,51 +55,59 @@ struct Blob {
     shelved: bool,
 }
 
-/// Learns the models of other nodes as they appear. Ends with the node.
-pub(crate) async fn run(node: Arc<Node>) {
-    let mut failing: BTreeMap<BlobDigest, Failing> = BTreeMap::new();
-    let mut busy: BTreeSet<BlobDigest> = BTreeSet::new();
-    let mut learning = JoinSet::new();
-    loop {
-        let unknown = node.unknown_cards();
-        failing.retain(|card, _| unknown.contains_key(card));
-        let now = Instant::now();
-        let mut wake = now + LOOK_EVERY;
-        for (card, offer) in unknown {
-            match failing.get(&card) {
-                _ if busy.contains(&card) || busy.len() >= AT_ONCE => {}
-                Some(failing) if failing.until > now => wake = wake.min(failing.until),
-                _ => {
-                    busy.insert(card);
-                    let node = node.clone();
-                    let learnt = async move { learn(&node, card, offer).await };
-                    learning.spawn(async move { (card, told(learnt).await) });
+pub(crate) struct Learner {
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) peers: Peers,
+}
+
+impl Learner {
+    /// Learns the models of other nodes as they appear.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let views = &self.peers.members.views;
+        let mut failing: BTreeMap<BlobDigest, Failing> = BTreeMap::new();
+        let mut busy: BTreeSet<BlobDigest> = BTreeSet::new();
+        let mut learning = JoinSet::new();
+        loop {
+            let unknown = self.catalog.unknown(&views.read());
+            failing.retain(|card, _| unknown.contains_key(card));
+            let now = Instant::now();
+            let mut wake = now + LOOK_EVERY;
+            for (card, offer) in unknown {
+                match failing.get(&card) {
+                    _ if busy.contains(&card) || busy.len() >= AT_ONCE => {}
+                    Some(failing) if failing.until > now => wake = wake.min(failing.until),
+                    _ => {
+                        busy.insert(card);
+                        let learner = self.clone();
+                        let learnt = async move { learn(&learner, card, offer).await };
+                        learning.spawn(async move { (card, told(learnt).await) });
+                    }
                 }
             }
-        }
-        tokio::select! {
-            () = node.catalog.news.notified() => {}
-            () = tokio::time::sleep_until(wake.into()) => node.relist(),
-            Some(learnt) = learning.join_next() => {
-                let Ok((card, outcome)) = learnt else { continue };
-                busy.remove(&card);
-                match outcome {
-                    Ok(name) => {
-                        tracing::info!(model = name, "this node now also accepts requests for this model");
-                        failing.remove(&card);
-                        node.relist();
-                    }
-                    Err(unlearnt) => {
-                        let times = failing.get(&card).map_or(0, |failing| failing.times) + 1;
-                        let pause = AGAIN_AFTER * 2u32.saturating_pow(times - 1).min(64);
-                        let (reason, pause) = match unlearnt {
-                            Unlearnt::Passing(reason) => (reason, pause.min(AGAIN_MAX)),
-                            Unlearnt::Unreadable(reason) => (reason, UNREADABLE),
-                        };
-                        let until = Instant::now() + pause;
-                        failing.insert(card, Failing { times, until });
-                        tracing::warn!(%reason, "this node cannot yet accept requests for a model that other nodes \
-                             serve");
+            tokio::select! {
+                () = self.catalog.news.notified() => {}
+                () = tokio::time::sleep_until(wake.into()) => self.catalog.relist(&views.read()),
+                Some(learnt) = learning.join_next() => {
+                    let Ok((card, outcome)) = learnt else { continue };
+                    busy.remove(&card);
+                    match outcome {
+                        Ok(name) => {
+                            tracing::info!(model = name, "this node now also accepts requests for this model");
+                            failing.remove(&card);
+                            self.catalog.relist(&views.read());
+                        }
+                        Err(unlearnt) => {
+                            let times = failing.get(&card).map_or(0, |failing| failing.times) + 1;
+                            let pause = AGAIN_AFTER * 2u32.saturating_pow(times - 1).min(64);
+                            let (reason, pause) = match unlearnt {
+                                Unlearnt::Passing(reason) => (reason, pause.min(AGAIN_MAX)),
+                                Unlearnt::Unreadable(reason) => (reason, UNREADABLE),
+                            };
+                            let until = Instant::now() + pause;
+                            failing.insert(card, Failing { times, until });
+                            tracing::warn!(%reason, "this node cannot yet accept requests for a model that other nodes \
+                                 serve");
+                        }
                     }
                 }
             }
@@ -122,19 +129,20 @@ async fn told(
 }
 
 /// Fetches and reads a model's card and tokenizer; the model's name.
-async fn learn(node: &Arc<Node>, digest: BlobDigest, offer: Offer) -> Result<String, Unlearnt> {
+async fn learn(learner: &Learner, digest: BlobDigest, offer: Offer) -> Result<String, Unlearnt> {
     let about = |what: &str| format!("model {}: {what}", offer.name);
     let passing = |what: &str| Unlearnt::Passing(about(what));
     let unreadable = |what: &str| Unlearnt::Unreadable(about(what));
-    if !node.catalog.has_room() {
+    if !learner.catalog.has_room() {
         return Err(passing(TOO_MANY));
     }
-    let named = blob(node, digest, &offer.holders).await.map_err(|e| passing(&e))?;
+    let named = blob(learner, digest, &offer.holders).await.map_err(|e| passing(&e))?;
     let card = read(&named.bytes, &offer).map_err(passing)?;
-    let tokenizer = blob(node, card.tokenizer, &offer.holders).await.map_err(|e| passing(&e))?;
-    let shelf = node.catalog.shelf.clone();
+    let tokenizer = blob(learner, card.tokenizer, &offer.holders).await.map_err(|e| passing(&e))?;
+    let shelf = learner.catalog.shelf.clone();
     let reading = tokio::task::spawn_blocking(move || {
         let processor = open(&shelf, &card, [&named, &tokenizer]);
+        kernels::release_free_memory();
         processor.map(|processor| (card, processor))
     });
     let (card, processor) = reading
@@ -142,7 +150,7 @@ async fn learn(node: &Arc<Node>, digest: BlobDigest, offer: Offer) -> Result<Str
         .map_err(|_| unreadable("its tokenizer cannot be read"))?
         .map_err(|error| unreadable(&error.to_string()))?;
     let ready = Ready::new(&card, Arc::new(processor), Clock::unix().0);
-    match node.catalog.learn(digest, ready, offer.context) {
+    match learner.catalog.learn(digest, ready, offer.context) {
         true => Ok(card.name),
         false => Err(passing(TOO_MANY)),
     }
@@ -182,19 +190,20 @@ fn read(bytes: &[u8], offer: &Offer) -> Result<ModelCard, &'static str> {
 }
 
 /// Bytes by name: from the shelf, else from the first holder that gives them.
-async fn blob(node: &Arc<Node>, digest: BlobDigest, from: &[NodeId]) -> Result<Blob, String> {
-    let shelf = node.catalog.shelf.clone();
+async fn blob(learner: &Learner, digest: BlobDigest, from: &[NodeId]) -> Result<Blob, String> {
+    let shelf = learner.catalog.shelf.clone();
     let kept = tokio::task::spawn_blocking(move || shelf.get(&digest)).await;
     if let Ok(Some(bytes)) = kept {
         return Ok(Blob { digest, bytes, shelved: true });
     }
     let mut last = "no known node has it".to_owned();
     // Not all nodes ask the same one.
-    let first = node.id.0.iter().fold(0usize, |sum, byte| sum + usize::from(*byte));
+    let first =
+        learner.peers.members.id.0.iter().fold(0usize, |sum, byte| sum + usize::from(*byte));
     let (before, after) = from.split_at(first.checked_rem(from.len()).unwrap_or(0));
     for holder in after.iter().chain(before) {
-        let addresses = node.roster.addresses(holder);
-        match node.transfer.fetch_blob(*holder, &addresses, digest).await {
+        let addresses = learner.peers.members.roster.addresses(holder);
+        match learner.peers.transfer.fetch_blob(*holder, &addresses, digest).await {
             Ok(bytes) => return Ok(Blob { digest, bytes, shelved: false }),
             Err(error) => last = error.to_string(),
         }

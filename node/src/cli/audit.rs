@@ -1,8 +1,9 @@
 //! `dynamo-node audit`
 
-use crate::audit::chain::{Check, Head};
-use crate::cli::args::{ClientArgs, StatusArgs};
-use crate::cli::client::{call, cell, items};
+use crate::admin::types::{RetentionReport, TenantRetention};
+use crate::cli::blocks::caveats;
+use crate::cli::client::{self, ClientArgs, StatusArgs, call, cell, typed};
+use audit::{Check, Head, Page};
 use common::CliError;
 use common::print::{print, table};
 use serde_json::{Value, json};
@@ -36,13 +37,9 @@ pub(crate) enum Command {
     Retention(StatusArgs),
 }
 
-async fn page(client: &ClientArgs, file: Option<&Value>) -> Result<Value, CliError> {
+async fn page(client: &ClientArgs, file: Option<&u64>) -> Result<Page, CliError> {
     let query = file.map_or(String::new(), |file| format!("?file={file}"));
-    call(client, &format!("/admin/v1/audit{query}"), None).await
-}
-
-fn lines(page: &Value) -> impl Iterator<Item = &str> {
-    items(&page["lines"]).filter_map(Value::as_str)
+    typed(call(client, &format!("/admin/v1/audit{query}"), None).await?)
 }
 
 /// Visits all lines up to the node's head, which it returns.
@@ -51,28 +48,25 @@ async fn each(
     mut visit: impl FnMut(&str) -> Result<(), CliError>,
 ) -> Result<Head, CliError> {
     let last = page(client, None).await?;
-    let files: Vec<_> = items(&last["files"]).collect();
-    for file in files.split_last().map_or(&[][..], |(_, earlier)| earlier) {
-        lines(&page(client, Some(file)).await?).try_for_each(&mut visit)?;
+    for file in last.files.split_last().map_or(&[][..], |(_, earlier)| earlier) {
+        page(client, Some(file)).await?.lines.iter().try_for_each(|line| visit(line))?;
     }
-    lines(&last).try_for_each(visit)?;
-    Ok(serde_json::from_value(last["head"].clone()).unwrap_or_default())
+    last.lines.iter().try_for_each(|line| visit(line))?;
+    Ok(last.head)
 }
 
 async fn show(count: usize, output: &StatusArgs) -> Result<(), CliError> {
-    let last = page(&output.client, None).await?;
-    let (mut all, files): (Vec<String>, Vec<_>) =
-        (lines(&last).map(String::from).collect(), items(&last["files"]).collect());
-    for file in files.into_iter().rev().skip(1) {
+    let Page { files, lines: mut all, .. } = page(&output.client, None).await?;
+    for file in files.iter().rev().skip(1) {
         if all.len() < count {
-            all.splice(..0, lines(&page(&output.client, Some(file)).await?).map(String::from));
+            all.splice(..0, page(&output.client, Some(file)).await?.lines);
         }
     }
     for line in &all[all.len().saturating_sub(count)..] {
         match serde_json::from_str::<serde_json::Map<_, _>>(line) {
             Ok(mut entry) if !output.json => {
                 let [seq, time, event, ..] = ["seq", "time", "event", "prev", "hash"]
-                    .map(|key| cell(&entry.shift_remove(key).unwrap_or_default()));
+                    .map(|key| cell(entry.shift_remove(key)).trim_matches('"').to_owned());
                 print(format_args!("{seq:>6}  {time}  {event}  {}", Value::Object(entry)));
             }
             _ => print(line),
@@ -114,22 +108,29 @@ async fn verify(file: Option<PathBuf>, output: &StatusArgs) -> Result<(), CliErr
 }
 
 async fn retention(output: &StatusArgs) -> Result<(), CliError> {
-    let report = call(&output.client, "/admin/v1/retention", None).await?;
-    let keys = ["tenant", "max_age_s", "blocks", "last_ends_s", "violations"];
-    let rows = items(&report["tenants"]).map(|tenant| keys.map(|key| cell(&tenant[key])).into());
-    print(if output.json {
-        format!("{report:#}")
-    } else {
-        table(&keys, rows, 0..0) + &crate::cli::blocks::caveats(&report)
-    });
-    if items(&report["tenants"]).any(|tenant| tenant["violations"] != 0) {
+    let answer = call(&output.client, "/admin/v1/retention", None).await?;
+    let row = |it: &TenantRetention| {
+        vec![
+            it.tenant.clone(),
+            it.max_age_s.to_string(),
+            it.blocks.to_string(),
+            cell(it.last_ends_s),
+            it.violations.to_string(),
+        ]
+    };
+    let report = client::show(answer, output.json, |report: &RetentionReport| {
+        let heads = ["tenant", "max_age_s", "blocks", "last_ends_s", "violations"];
+        table(&heads, report.tenants.iter().map(row), 0..0)
+            + &caveats(&report.pending, &report.guest_engines)
+    })?;
+    if report.tenants.iter().any(|tenant| tenant.violations > 0) {
         let help =
             "set the same kv.tenants.NAME.max_age_s on all nodes, and restart those that lacked it";
         return Err(CliError::new("some blocks can outlive their tenant's max_age", help));
     }
     let open =
         |_| Err(CliError::new("some nodes did not answer", "run this again when they are back"));
-    items(&report["pending"]).try_for_each(open)
+    report.pending.iter().try_for_each(open)
 }
 
 pub(crate) async fn run(command: Command) -> Result<(), CliError> {

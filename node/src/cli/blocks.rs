@@ -1,11 +1,11 @@
 //! `dynamo-node blocks`
 
-use crate::admin::blocks::Which;
-use crate::cli::args::StatusArgs;
-use crate::cli::client::{call, cell, items, with_query};
+use crate::admin::types::{BlockList, BlockRow, Pending, Pinned, Receipt, Receipts, Which};
+use crate::cli::client::{StatusArgs, call, cell, show, with_query};
 use common::CliError;
-use common::print::{print, table};
-use serde_json::{Value, json};
+use common::print::table;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(clap::Args, Debug)]
@@ -39,110 +39,139 @@ pub(crate) enum Command {
     Purges(StatusArgs),
 }
 
-fn short(node: &Value) -> String {
-    format!("{:.8}", cell(node))
+fn short(node: &str) -> String {
+    format!("{node:.8}")
 }
 
 /// The lines about members without an answer, and about caches that are out of reach.
-pub(crate) fn caveats(answer: &Value) -> String {
-    let pending = items(&answer["pending"])
-        .map(|it| format!("\npending: {}: {}", short(&it["node"]), cell(&it["reason"])));
-    let guests = items(&answer["guest_engines"]).map(|node| {
-        format!("\nnot covered: the own cache of the guest engine on {}; restart that engine to empty it", short(node))
+pub(crate) fn caveats(pending: &[Pending], guest_engines: &[String]) -> String {
+    let pending = pending.iter().map(|it| format!("\npending: {:.8}: {}", it.node, it.reason));
+    let guests = guest_engines.iter().map(|node| {
+        format!("\nnot covered: the own cache of the guest engine on {node:.8}; restart that engine to empty it")
     });
-    let left_out = answer["blocks_left_out"].as_u64().filter(|blocks| *blocks > 0);
-    let left_out =
-        left_out.map(|blocks| format!("\n{blocks} blocks are left out; name a tenant or session"));
-    pending.chain(guests).chain(left_out).collect()
+    pending.chain(guests).collect()
 }
 
-fn sessions(answer: &Value) -> String {
-    let mut sessions = BTreeMap::<_, ([u64; 4], u64, BTreeSet<_>)>::new();
-    for row in items(&answer["rows"]) {
-        let (blocks, tokens, nodes) =
-            sessions.entry([&row["tenant"], &row["session"]].map(cell)).or_default();
-        let (number, tier) = (
-            |key: &str| row[key].as_u64().unwrap_or(0),
-            ["gpu", "dram"].iter().take_while(|it| row["tier"] != **it),
-        );
-        blocks[tier.count()] += number("blocks");
-        blocks[3] += number("pinned");
-        *tokens = number("tokens").max(*tokens);
-        nodes.insert(short(&row["node"]));
+fn sessions(rows: &[BlockRow]) -> String {
+    let mut sessions = BTreeMap::<_, ([u64; 4], u32, BTreeSet<_>)>::new();
+    for row in rows {
+        let owner = [row.tenant.as_ref(), row.session.as_ref()].map(cell);
+        let (blocks, tokens, nodes) = sessions.entry(owner).or_default();
+        blocks[["gpu", "dram"].iter().take_while(|it| row.tier != **it).count()] +=
+            u64::from(row.blocks);
+        blocks[3] += u64::from(row.pinned);
+        *tokens = row.tokens.max(*tokens);
+        nodes.insert(short(&row.node));
     }
     let rows = sessions.into_iter().map(|(owner, (blocks, tokens, nodes))| {
-        let numbers = [tokens].into_iter().chain(blocks).map(|number| number.to_string());
+        let numbers =
+            [u64::from(tokens)].into_iter().chain(blocks).map(|number| number.to_string());
         owner.into_iter().chain(numbers).chain([Vec::from_iter(nodes).join(",")]).collect()
     });
     table(&["tenant", "session", "tokens", "gpu", "dram", "nvme", "pinned", "nodes"], rows, 0..0)
         + "\n(gpu, dram, nvme and pinned count blocks; shared ones are listed under the first sender; - is no session)"
 }
 
-fn details(answer: &Value) -> String {
-    let keys = [
+fn details(rows: &[BlockRow]) -> String {
+    let heads = [
         "node", "tier", "tenant", "session", "class", "blocks", "tokens", "priority", "pinned",
         "pin_s", "ends_s", "prefix",
     ];
-    let row = |row: &Value| {
-        keys.map(|key| if key == "node" { short(&row[key]) } else { cell(&row[key]) }).into()
+    let row = |row: &BlockRow| {
+        vec![
+            short(&row.node),
+            row.tier.clone(),
+            cell(row.tenant.as_ref()),
+            cell(row.session.as_ref()),
+            row.class.clone(),
+            row.blocks.to_string(),
+            row.tokens.to_string(),
+            cell(row.priority),
+            row.pinned.to_string(),
+            cell(row.pin_s),
+            cell(row.ends_s),
+            row.prefix.clone(),
+        ]
     };
-    table(&keys, items(&answer["rows"]).map(row), 0..0)
+    table(&heads, rows.iter().map(row), 0..0)
 }
 
-fn pinned(answer: &Value) -> String {
-    match (answer["blocks"].as_u64(), answer["over_budget"].as_u64()) {
-        (Some(0), Some(0)) => {
-            "no such blocks are cached; `dynamo-node blocks ls` lists them".into()
-        }
-        (_, Some(0)) => format!("{} blocks are pinned for {} s", answer["blocks"], answer["ttl_s"]),
-        _ => format!(
-            "{} blocks are pinned for {} s; {} are over the pin budgets of [kv]",
-            answer["blocks"], answer["ttl_s"], answer["over_budget"]
-        ),
-    }
+fn pinned(it: &Pinned) -> String {
+    let pinned = format!("{} blocks are pinned for {} s", it.blocks, cell(it.ttl_s));
+    let text = match (it.blocks, it.over_budget) {
+        (0, 0) => "no such blocks are cached; `dynamo-node blocks ls` lists them".into(),
+        (_, 0) => pinned,
+        (_, over) => format!("{pinned}; {over} are over the pin budgets of [kv]"),
+    };
+    text + &caveats(&it.pending, &[])
 }
 
-fn receipt(it: &Value) -> String {
-    let confirmed: Vec<_> = items(&it["confirmed"]).map(short).collect();
+fn receipt(it: &Receipt) -> String {
+    let confirmed: Vec<_> = it.confirmed.iter().map(|node| short(node)).collect();
+    let here = it
+        .blocks_here
+        .map(|blocks| format!("\nremoved on the node that was asked: {blocks} blocks"));
     format!(
-        "purge {} of {} at {}\nconfirmed: {}",
-        cell(&it["id"]),
-        it["of"],
-        cell(&it["ordered"]),
-        confirmed.join(", ")
+        "purge {} of {} at {}\nconfirmed: {}{}{}",
+        it.purge.id,
+        json!(it.purge.of),
+        it.purge.ordered,
+        confirmed.join(", "),
+        here.unwrap_or_default(),
+        caveats(&it.pending, it.guest_engines.as_deref().unwrap_or_default())
     )
 }
 
-fn receipts(answer: &Value) -> String {
-    let all: Vec<_> = items(&answer["purges"]).map(|it| receipt(it) + &caveats(it)).collect();
+fn receipts(answer: &Receipts) -> String {
+    let all: Vec<_> = answer.purges.iter().map(receipt).collect();
     if all.is_empty() { "no purges".into() } else { all.join("\n\n") }
 }
 
+impl Args {
+    async fn list(self, text: fn(&[BlockRow]) -> String) -> Result<(), CliError> {
+        let answer =
+            call(&self.output.client, &with_query("/admin/v1/blocks", &json!(self.which)), None)
+                .await?;
+        let text = |list: &BlockList| {
+            let left_out = match list.blocks_left_out {
+                0 => String::new(),
+                blocks => format!("\n{blocks} blocks are left out; name a tenant or session"),
+            };
+            text(&list.rows) + &caveats(&list.pending, &[]) + &left_out
+        };
+        show(answer, self.output.json, text).map(drop)
+    }
+
+    async fn order<T: DeserializeOwned>(
+        self,
+        verb: &str,
+        text: fn(&T) -> String,
+    ) -> Result<(), CliError> {
+        let answer =
+            call(&self.output.client, &format!("/admin/v1/blocks/{verb}"), Some(json!(self.which)))
+                .await?;
+        show(answer, self.output.json, text).map(drop)
+    }
+}
+
 pub(crate) async fn run(command: Command) -> Result<(), CliError> {
-    let get = |args: Args| (with_query("/admin/v1/blocks", &json!(args.which)), None, args.output);
-    let post = |verb, args: Args| {
-        (format!("/admin/v1/blocks/{verb}"), Some(json!(args.which)), args.output)
-    };
-    let ((path, body, output), text): (_, fn(&Value) -> String) = match command {
-        Command::Ls(args) => (get(args), sessions),
-        Command::Show(args) => (get(args), details),
+    match command {
+        Command::Ls(args) => args.list(sessions).await,
+        Command::Show(args) => args.list(details).await,
         Command::Pin { mut args, ttl } => {
             args.which.ttl_s = Some(ttl.as_secs().try_into().unwrap_or(0));
-            (post("pin", args), pinned)
+            args.order("pin", pinned).await
         }
         Command::Unpin(args) => {
-            (post("unpin", args), |answer| format!("{} blocks are unpinned", answer["blocks"]))
+            let text = |it: &Pinned| {
+                format!("{} blocks are unpinned{}", it.blocks, caveats(&it.pending, &[]))
+            };
+            args.order("unpin", text).await
         }
-        Command::Purge(args) => (post("purge", args), |it| {
-            format!(
-                "{}\nremoved on the node that was asked: {} blocks",
-                receipt(it),
-                it["blocks_here"]
-            )
-        }),
-        Command::Purges(output) => (("/admin/v1/purges".into(), None, output), receipts),
-    };
-    let answer = call(&output.client, &path, body).await?;
-    print(if output.json { format!("{answer:#}") } else { text(&answer) + &caveats(&answer) });
-    Ok(())
+        Command::Purge(args) => args.order("purge", receipt).await,
+        Command::Purges(output) => {
+            show(call(&output.client, "/admin/v1/purges", None).await?, output.json, receipts)
+                .map(drop)
+        }
+    }
 }

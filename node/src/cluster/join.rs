@@ -1,16 +1,24 @@
-//! How a user names a member to join through, and hands over a token.
+//! Joining: how a user names a member and hands over a token, and the request to be admitted.
 
-use crate::cli::args::JoinArgs;
+use crate::clock::Clock;
+use crate::cluster::membership::{KnownMember, Membership};
+use crate::config::JoinArgs;
+use crate::data_dir::DataDir;
+use crate::database::put;
 use common::CliError;
 use common::address::{self, Address, CLUSTER_PORT, HTTP_PORT};
 use common::files::{read_text, unquote};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
+use protocol::sign::Keypair;
 use protocol::trust::JoinToken;
+use protocol::wire::join::{Admission, JoinRefusal};
 use std::io::{BufRead, IsTerminal};
 use std::net::SocketAddr;
 use std::time::Duration;
 use zeroize::Zeroizing;
+
+const JOIN_RETRY: Duration = Duration::from_secs(1);
 
 /// The addresses behind an [`Address`], a multiaddr (`/ip4/…/tcp/…`) or a ticket (`dnt1-…@addr,addr`).
 pub(crate) async fn resolve(peer: &str) -> Result<Vec<SocketAddr>, CliError> {
@@ -94,4 +102,67 @@ pub(crate) fn token(args: &JoinArgs) -> Result<JoinToken, CliError> {
     // Terminals and mail programs wrap a line as long as a token.
     text.retain(|c| !c.is_whitespace());
     JoinToken::parse(unquote(&text)).map_err(|error| CliError::usage(error.to_string(), help))
+}
+
+/// A member admits nobody while its model loads, which can take many minutes.
+async fn join_when_ready(
+    address: SocketAddr,
+    token: &JoinToken,
+    keypair: &Keypair,
+) -> Result<Admission, transfer::JoinError> {
+    let mut waits = false;
+    loop {
+        match transfer::join(address, token, keypair).await {
+            Err(transfer::JoinError::Refused(busy @ JoinRefusal::Busy)) => {
+                if !std::mem::replace(&mut waits, true) {
+                    tracing::info!("waiting for {address}: {busy}");
+                }
+                tokio::time::sleep(JOIN_RETRY).await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
+/// Proves the token to a member and takes what it gives.
+pub(crate) async fn admission(
+    dir: &DataDir,
+    args: &JoinArgs,
+    addresses: &[SocketAddr],
+) -> Result<Membership, CliError> {
+    let token = token(args)?;
+    if token.fields.expires < Clock::unix() {
+        return Err(CliError::new(
+            format!(
+                "the join token has expired, {} ago by this machine's clock",
+                Clock::unix().apart(token.fields.expires)
+            ),
+            "check the clock, or make a new one on a member: dynamo-node token --out FILE",
+        ));
+    }
+    let mut last = None;
+    for address in addresses {
+        match join_when_ready(*address, &token, &dir.keypair).await {
+            Ok(admission) => {
+                let membership = Membership::admitted(token.fields.issuer, &admission);
+                for (cert, contact) in admission.members.clone() {
+                    let node = cert.node;
+                    put(&dir.records, "member", &node.0, &KnownMember { cert, contact })?;
+                }
+                tracing::info!(cluster = %membership.cluster(), peer = %address, "admitted");
+                return Ok(membership);
+            }
+            Err(error) => last = Some((address, error)),
+        }
+    }
+    let (address, error) = last.ok_or_else(|| {
+        CliError::usage(format!("{:?} names no address", args.peer), "give a member's host:port")
+    })?;
+    let help = match error {
+        transfer::JoinError::Clocks { .. } => "set both clocks right, for example with NTP",
+        _ => {
+            "check the token and the address (the cluster port, not the HTTP port); `dynamo-node status` on the member shows whether it runs"
+        }
+    };
+    Err(CliError::new(format!("could not join through {address}: {error}"), help))
 }

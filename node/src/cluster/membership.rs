@@ -1,6 +1,7 @@
 //! What a node knows as a member: the cluster's secrets, its own certificate, the other members.
 
 use crate::clock::Clock;
+use parking_lot::RwLock;
 use protocol::event::Contact;
 use protocol::id::{ClusterId, NodeId};
 use protocol::sign::Keypair;
@@ -8,7 +9,6 @@ use protocol::trust::{LABEL_ISSUER, MemberCert, UnixTime, cluster_of};
 use protocol::wire::join::Admission;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
 use zeroize::Zeroize;
 
 /// The durable record of a membership. Holds secrets: no `Debug`.
@@ -94,25 +94,25 @@ pub(crate) struct KnownMember {
 }
 
 /// The members known here: who may connect, and where to find them.
-#[derive(Default, Clone)]
-pub(crate) struct Roster(Arc<RwLock<BTreeMap<NodeId, KnownMember>>>);
+#[derive(Default)]
+pub(crate) struct Roster(RwLock<BTreeMap<NodeId, KnownMember>>);
 
 impl Roster {
     /// Adds a member or replaces its certificate; its contact is kept.
     pub(crate) fn admit(&self, cert: MemberCert) {
-        let mut members = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut members = self.0.write();
         let contact = members.get(&cert.node).map(|m| m.contact.clone()).unwrap_or_default();
         members.insert(cert.node, KnownMember { cert, contact });
     }
 
     /// Takes a member's rights away.
     pub(crate) fn expel(&self, node: &NodeId) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).remove(node);
+        self.0.write().remove(node);
     }
 
     /// Notes where a member is; unknown nodes are ignored. True when that is news.
     pub(crate) fn locate(&self, node: &NodeId, contact: &Contact) -> bool {
-        let mut members = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut members = self.0.write();
         match members.get_mut(node) {
             Some(member) if member.contact != *contact => {
                 member.contact.clone_from(contact);
@@ -124,18 +124,18 @@ impl Roster {
 
     /// Whether `node` holds a certificate that is valid now.
     pub(crate) fn is_member(&self, node: &NodeId, now: UnixTime) -> bool {
-        let members = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let members = self.0.read();
         members.get(node).is_some_and(|member| now <= member.cert.expires)
     }
 
     /// One member.
     pub(crate) fn get(&self, node: &NodeId) -> Option<KnownMember> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(node).cloned()
+        self.0.read().get(node).cloned()
     }
 
     /// All members.
     pub(crate) fn all(&self) -> Vec<KnownMember> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.0.read().values().cloned().collect()
     }
 
     /// Cluster addresses of a member, best first.

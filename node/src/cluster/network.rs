@@ -1,4 +1,4 @@
-//! libp2p at the rim: encrypted, authenticated, ordered direct streams between members, and the
+//! libp2p at the network: encrypted, authenticated, ordered direct streams between members, and the
 //! site's lossy topic. It decides nothing: the gossip machine says what to send and whom to admit.
 //!
 //! Transport: TCP under the swarm key (pnet), Noise, Yamux; behind it a list of allowed PeerIds.
@@ -25,7 +25,7 @@ use wiring::Connections;
 
 mod direct;
 
-/// Orders to the rim that may wait; more are dropped and repaired by gossip.
+/// Orders to the network that may wait; more are dropped and repaired by gossip.
 pub(crate) const COMMANDS_MAX: usize = 4096;
 /// Frames waiting for one peer; more are dropped and repaired by gossip.
 const PEER_QUEUE_MAX: usize = 1024;
@@ -42,7 +42,7 @@ const HINT_EVERY: Duration = Duration::from_secs(1);
 /// Longest pause between tries.
 const REDIAL_MAX: Duration = Duration::from_secs(5);
 
-/// What the node tells the rim.
+/// What the node tells the network.
 #[derive(Debug)]
 pub(crate) enum Command {
     /// Send a frame.
@@ -61,7 +61,7 @@ pub(crate) enum Command {
     Close(NodeId),
 }
 
-/// What the rim tells the node.
+/// What the network tells the node.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// First connection to a member is up.
@@ -82,7 +82,7 @@ struct Behaviour {
     direct: direct::Behaviour,
 }
 
-/// A member as the rim sees it.
+/// A member as the network sees it.
 #[derive(Default)]
 struct Peer {
     addresses: Vec<Multiaddr>,
@@ -112,7 +112,7 @@ struct Network {
     /// Addresses the user named; dialled again and again while no member is connected.
     hints: Vec<SocketAddr>,
     next_hint: Instant,
-    happened: mpsc::Sender<Event>,
+    events: mpsc::Sender<Event>,
     me: NodeId,
 }
 
@@ -147,7 +147,7 @@ fn behaviour() -> Result<Behaviour, CliError> {
         .validation_mode(gossipsub::ValidationMode::Anonymous)
         .message_id_fn(content)
         .build()
-        .map_err(internal)?;
+        .map_err(CliError::bug)?;
     let authenticity = MessageAuthenticity::Anonymous;
     Ok(Behaviour {
         allowed: allow_block_list::Behaviour::default(),
@@ -156,20 +156,16 @@ fn behaviour() -> Result<Behaviour, CliError> {
                 .with_max_pending_incoming(Some(64))
                 .with_max_established_per_peer(Some(4)),
         ),
-        topic: gossipsub::Behaviour::new(authenticity, config).map_err(internal)?,
+        topic: gossipsub::Behaviour::new(authenticity, config).map_err(CliError::bug)?,
         direct: direct::Behaviour::default(),
     })
 }
 
-fn internal(error: impl std::fmt::Display) -> CliError {
-    CliError::new(error, "this is a bug; please report it with the log")
-}
-
 fn build(seed: &Keypair, swarm_key: [u8; 32]) -> Result<Swarm<Behaviour>, CliError> {
     use libp2p::core::upgrade::Version;
-    let key = identity::Keypair::ed25519_from_bytes(seed.seed()).map_err(internal)?;
+    let key = identity::Keypair::ed25519_from_bytes(seed.seed()).map_err(CliError::bug)?;
     let psk = libp2p::pnet::PreSharedKey::new(swarm_key);
-    let noise = libp2p::noise::Config::new(&key).map_err(internal)?;
+    let noise = libp2p::noise::Config::new(&key).map_err(CliError::bug)?;
     let tcp = libp2p::tcp::Config::default().nodelay(true);
     let transport = libp2p::tcp::tokio::Transport::new(tcp)
         .and_then(move |socket, _| libp2p::pnet::PnetConfig::new(psk).handshake(socket))
@@ -183,7 +179,7 @@ fn build(seed: &Keypair, swarm_key: [u8; 32]) -> Result<Swarm<Behaviour>, CliErr
     Ok(Swarm::new(transport, behaviour()?, key.public().to_peer_id(), config))
 }
 
-/// Binds the TCP side of the cluster listener and starts the rim's task. The task ends when
+/// Binds the TCP side of the cluster listener and returns its task, which ends when
 /// `commands` is closed.
 pub(crate) fn start(
     keypair: &Keypair,
@@ -191,11 +187,11 @@ pub(crate) fn start(
     listen: SocketAddr,
     site: &str,
     commands: mpsc::Receiver<Command>,
-    happened: mpsc::Sender<Event>,
-) -> Result<tokio::task::JoinHandle<()>, CliError> {
+    events: mpsc::Sender<Event>,
+) -> Result<impl Future<Output = ()> + use<>, CliError> {
     let mut swarm = build(keypair, swarm_key)?;
     let topic = IdentTopic::new(format!("dynamo-node/1/{site}"));
-    swarm.behaviour_mut().topic.subscribe(&topic).map_err(internal)?;
+    swarm.behaviour_mut().topic.subscribe(&topic).map_err(CliError::bug)?;
     swarm.listen_on(multiaddr(listen)).map_err(|error| {
         // libp2p hides the kind of error, so ask the system again.
         let cause = std::net::TcpListener::bind(listen)
@@ -203,16 +199,16 @@ pub(crate) fn start(
             .unwrap_or_else(|| std::io::Error::other(error.source().unwrap_or(&error).to_string()));
         crate::bind::fault(crate::bind::Listener::ClusterTcp, listen, &cause)
     })?;
-    let rim = Network {
+    let network = Network {
         swarm,
         topic,
         peers: BTreeMap::new(),
         hints: Vec::new(),
         next_hint: Instant::now(),
-        happened,
+        events,
         me: keypair.node(),
     };
-    Ok(tokio::spawn(rim.run(commands)))
+    Ok(network.run(commands))
 }
 
 impl Network {
@@ -226,8 +222,8 @@ impl Network {
                     None => return,
                 },
                 event = self.swarm.select_next_some() => {
-                    for happened in self.observe(event) {
-                        if self.happened.send(happened).await.is_err() {
+                    for event in self.observe(event) {
+                        if self.events.send(event).await.is_err() {
                             return;
                         }
                     }

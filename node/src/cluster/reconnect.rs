@@ -3,24 +3,25 @@
 //! libp2p dials by itself, but only between nodes that hold each other's valid certificates. A
 //! restored backup or a long separation breaks that, so this task exchanges certificates.
 
+use crate::actors::dispatch::Dispatcher;
 use crate::clock::Clock;
+use crate::cluster::duplicate::Duplicates;
+use crate::cluster::members::{Members, Reach};
 use crate::cluster::membership::KnownMember;
-use crate::cluster::network;
-use crate::node::{Node, Reach};
+use crate::cluster::{join, network};
+use crate::drain::DrainState;
 use futures::{StreamExt, stream};
 use protocol::event::{Contact, MemberState};
 use protocol::id::NodeId;
-use protocol::sign::Keypair;
 use protocol::time::Span;
 use protocol::wire::join::Credentials;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
-use transfer::JoinError;
+use transfer::{JoinError, Transfer};
 use wiring::Input;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -36,35 +37,42 @@ const ATTEMPTS_AT_ONCE: usize = 32;
 const GIVE_UP_AFTER: u64 = 90 * 24 * 3600;
 
 pub(crate) struct Search {
-    pub(crate) node: Arc<Node>,
-    pub(crate) keypair: Keypair,
+    pub(crate) members: Arc<Members>,
+    pub(crate) transfer: Arc<Transfer>,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+    pub(crate) duplicates: Duplicates,
+    pub(crate) drain: Arc<DrainState>,
+    pub(crate) clock: Clock,
+    /// The addresses that this node advertises, if it was given any.
+    pub(crate) advertised: Vec<SocketAddr>,
     /// The argument of `join`.
     pub(crate) peer: Option<String>,
-    pub(crate) rim: mpsc::Sender<network::Command>,
 }
 
 impl Search {
     /// Runs until the node stops.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(self: Arc<Self>) {
         // A copy of this node's folder and configuration finds the original there.
-        self.attempt_all(self.node.config.cluster.advertise.clone()).await;
+        self.attempt_all(self.advertised.clone()).await;
         // Unlike the roster, this keeps members whose certificates expire.
         let mut known = BTreeMap::new();
         let mut searched = (None, Instant::now());
-        while !self.node.drain.is_on() {
+        loop {
             known.extend(
-                self.node.roster.all().into_iter().map(|member| (member.cert.node, member)),
+                self.members.roster.all().into_iter().map(|member| (member.cert.node, member)),
             );
-            known.remove(&self.node.id);
+            known.remove(&self.members.id);
             // Not while alone: the own clock may be what is wrong.
-            if known.keys().any(|id| self.node.is_alive(id)) {
+            if known.keys().any(|id| self.members.is_alive(id)) {
                 let oldest = Clock::unix().0.saturating_sub(GIVE_UP_AFTER);
                 known.retain(|_, member| member.cert.expires.0 > oldest);
             }
             sleep(LOOK_EVERY).await;
             let missing = || known.keys().copied().filter(|id| self.is_missing(id)).collect();
             let before: Vec<NodeId> = missing();
-            if Some(&before) == searched.0.as_ref() && searched.1.elapsed() < SEARCH_EVERY {
+            let recent =
+                Some(&before) == searched.0.as_ref() && searched.1.elapsed() < SEARCH_EVERY;
+            if recent || self.drain.is_on() {
                 continue;
             }
             let reach = self.search(&known).await;
@@ -76,7 +84,7 @@ impl Search {
     }
 
     fn is_missing(&self, member: &NodeId) -> bool {
-        matches!(self.node.state_of(member), None | Some(MemberState::Dead | MemberState::Left))
+        matches!(self.members.state_of(member), None | Some(MemberState::Dead | MemberState::Left))
     }
 
     async fn search(&self, known: &BTreeMap<NodeId, KnownMember>) -> Reach {
@@ -108,23 +116,23 @@ impl Search {
         }
         let finding = match addresses.is_empty() {
             true => {
-                let rejoins = self.node.rejoins.lock().unwrap_or_else(PoisonError::into_inner);
-                rejoins.get(&id).filter(|at| self.node.clock.now().since(**at) < STILL_TRYING)?;
-                let own = self.node.contact().cluster.join(", ");
+                let rejoins = self.members.rejoins.lock();
+                rejoins.get(&id).filter(|at| self.clock.now().since(**at) < STILL_TRYING)?;
+                let own = self.members.contact.cluster.join(", ");
                 format!("it is trying to connect, and must be able to reach {own} over TCP")
             }
             false => self.attempt_all(addresses).await?,
         };
-        let left = self.node.state_of(&id) == Some(MemberState::Left);
+        let left = self.members.state_of(&id) == Some(MemberState::Left);
         let missed = !left && (nobody || Clock::unix() <= member.cert.expires);
         missed.then(|| format!("cannot reach member {}: {finding}", id.short()))
     }
 
     /// Gossip can work while the ports for requests and blocks are closed.
     async fn check_transfer(&self, id: NodeId, addresses: &[SocketAddr]) -> Option<String> {
-        let transfer = &self.node.transfer;
+        let transfer = &self.transfer;
         let reached = transfer.paths().iter().any(|path| path.node == id && path.via.is_some());
-        let address = addresses.first().filter(|_| !reached && self.node.is_alive(&id))?;
+        let address = addresses.first().filter(|_| !reached && self.members.is_alive(&id))?;
         let error = transfer.warm(id, addresses).await.err()?;
         let (id, ports) = (id.short(), transfer_ports(*address));
         Some(format!(
@@ -135,13 +143,13 @@ impl Search {
     /// Tries the peer that `join` names. Its name may stand for other addresses by now.
     async fn check_named(&self, known: &BTreeMap<NodeId, KnownMember>) -> Option<String> {
         let peer = self.peer.as_ref()?;
-        let Ok(mut addresses) = crate::cluster::join::resolve(peer).await else {
+        let Ok(mut addresses) = join::resolve(peer).await else {
             return Some(format!("cannot look up {peer}"));
         };
-        let _ = self.rim.try_send(network::Command::Dial(addresses.clone()));
-        let own = self.node.contact().cluster;
+        self.dispatcher.to_network(network::Command::Dial(addresses.clone()));
+        let own = &self.members.contact.cluster;
         let tried: BTreeSet<_> =
-            known.values().flat_map(|member| &member.contact.cluster).chain(&own).collect();
+            known.values().flat_map(|member| &member.contact.cluster).chain(own).collect();
         addresses.retain(|address| !tried.contains(&address.to_string()));
         addresses.first()?;
         Some(format!("cannot reach the peer given to join: {}", self.attempt_all(addresses).await?))
@@ -157,11 +165,17 @@ impl Search {
     /// Exchanges certificates with the node at `address`. Says what stands in the way, unless that
     /// node is connected in the end.
     async fn attempt(&self, address: SocketAddr) -> Option<String> {
-        let membership = self.node.membership();
-        let (hello, ours) = (self.node.hello(&membership), &membership.cert);
+        let membership = self.members.membership();
+        let (hello, ours) = (self.members.hello(), &membership.cert);
         let (tcp, rejoined) = tokio::join!(
             timeout(ANSWER_WITHIN, TcpStream::connect(address)),
-            transfer::rejoin(address, &self.keypair, &hello, &membership.issuer, ANSWER_WITHIN),
+            transfer::rejoin(
+                address,
+                &self.members.keypair,
+                &hello,
+                &membership.issuer,
+                ANSWER_WITHIN
+            ),
         );
         let open = matches!(tcp, Ok(Ok(_)));
         let tcp = match tcp {
@@ -179,8 +193,8 @@ impl Search {
             }
         };
         let member = cert.node;
-        if member == self.node.id {
-            crate::cluster::duplicate::found(&self.node, incarnation, &address.to_string());
+        if member == self.members.id {
+            self.duplicates.found(incarnation, &address.to_string());
             return Some("this node's own identity answers".into());
         }
         let now = Clock::unix();
@@ -197,26 +211,26 @@ impl Search {
             ));
         }
         let contact = Contact { cluster: vec![address.to_string()], ..Contact::default() };
-        self.node.board.send(Input::Gossip(gossip::In::Known { cert, contact }));
+        self.dispatcher.send(Input::Gossip(gossip::In::Known { cert, contact }));
         let since = Instant::now();
-        while open && !self.node.is_alive(&member) && since.elapsed() < CONNECT_WITHIN {
+        while open && !self.members.is_alive(&member) && since.elapsed() < CONNECT_WITHIN {
             sleep(LOOK_EVERY).await;
         }
         let finding =
             format!("member {} answers on {}, and {tcp}", member.short(), transfer_ports(address));
-        (!self.node.is_alive(&member)).then_some(finding)
+        (!self.members.is_alive(&member)).then_some(finding)
     }
 
     /// Logs what is new.
     fn report(&self, reach: Reach) {
-        let before = self.node.reach();
+        let before = self.members.reach.read().clone();
         for warning in reach.warnings.iter().filter(|warning| !before.warnings.contains(warning)) {
             tracing::warn!("{warning}");
         }
         if before.alone && !reach.alone {
             tracing::info!("this node has reached its cluster again");
         }
-        *self.node.reach.write().unwrap_or_else(PoisonError::into_inner) = reach;
+        *self.members.reach.write() = reach;
     }
 }
 

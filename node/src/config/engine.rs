@@ -1,8 +1,8 @@
 //! `[engine]`: what serves models on this node.
 
 use super::MockSettings;
+use super::NodeArgs;
 use super::server::ServerSettings;
-use crate::cli::args::NodeArgs;
 use common::CliError;
 use engine::GuestKind;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};

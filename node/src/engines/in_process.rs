@@ -3,9 +3,8 @@
 use crate::catalog::Own;
 use crate::clock::Clock;
 use crate::config::EngineConfig;
+use crate::engines::loaded::{Context, EVENTS_MAX, Loaded, Started, Starter};
 use crate::engines::models;
-use crate::engines::restart::{EVENTS_MAX, Started, Starter};
-use crate::engines::start::{Context, Loaded};
 use crate::limits::fit_threads;
 use common::CliError;
 use common::files;

@@ -1,11 +1,12 @@
 //! The admission queue of an engine: the pure queue machine, and those who wait in it.
 
 use crate::clock::Clock;
+use parking_lot::{Mutex, MutexGuard};
 use protocol::id::RequestId;
 use protocol::machine::Machine;
 use router::admission::{self, Arrival, In};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use wiring::request::run;
 
@@ -51,7 +52,7 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes a place; the receiver tells what the queue decides.

@@ -2,44 +2,29 @@
 
 use crate::catalog::Own;
 use crate::clock::Clock;
-use crate::config::{Config, EngineConfig, Kind, MODELS_MAX};
-use crate::engines::restart::{Started, Starter};
+use crate::config::{Config, Kind, MODELS_MAX};
+use crate::engines::loaded::{Context, Loaded, Started, Starter};
 use crate::engines::{external, in_process, nvme};
 use crate::limits::{Memory, Wanted};
-use crate::startup::compose::{Served, internal};
 use common::CliError;
 use engine::Launcher;
 use kernels::Pool;
-use protocol::block::{StorageId, StorageNamespace};
+use protocol::block::StorageId;
 use protocol::id::EngineId;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
-/// What an engine is loaded with.
-pub(crate) struct Context<'a> {
-    pub(crate) id: EngineId,
-    pub(crate) settings: &'a EngineConfig,
-    pub(crate) data_dir: &'a Path,
-    pub(crate) clock: Clock,
-}
-
-/// Given its DRAM tier, starts an engine. It serves the models returned: its own, then its adapters.
-type Start<'a> = dyn FnOnce(Result<Arc<Pool>, CliError>) -> Result<(Vec<Own>, Started, Starter), CliError>
-    + Send
-    + 'a;
-
-/// An engine whose model is read, so that the form of its blocks is known.
-pub(crate) struct Loaded<'a> {
-    /// `None` if its blocks stay in the engine.
-    pub(crate) storage: Option<StorageNamespace>,
-    pub(crate) routing: [u8; 32],
-    /// Bytes that it takes in this process.
-    pub(crate) weights: u64,
-    pub(crate) kv_pool: u64,
-    pub(crate) launcher: Option<Arc<Launcher>>,
-    pub(crate) start: Box<Start<'a>>,
+/// The models and the engines, read and started; nothing with the engine `none`.
+#[derive(Default)]
+pub(crate) struct Served {
+    pub(crate) models: Vec<Own>,
+    pub(crate) engines: Vec<(Started, Starter)>,
+    /// Why the others did not start, and what these cannot do.
+    pub(crate) warnings: Vec<String>,
+    pub(crate) launchers: Vec<Arc<Launcher>>,
+    pub(crate) dram: BTreeMap<StorageId, Arc<Pool>>,
+    pub(crate) disks: BTreeMap<StorageId, nvme::Started>,
 }
 
 /// Reads the models and starts the engines. It fails only if none starts. Slow, and blocking.
@@ -55,7 +40,7 @@ pub(crate) fn start(config: &Config, clock: Clock) -> Result<Served, CliError> {
     let mut adapters = Vec::new();
     for (id, Loaded { storage, routing, launcher, start, .. }) in engines {
         let dram = storage.as_ref().and_then(|storage| pools.get(&storage.id()).cloned());
-        let dram = dram.unwrap_or_else(|| Err(internal("the engine has no DRAM tier")));
+        let dram = dram.unwrap_or_else(|| Err(CliError::bug("the engine has no DRAM tier")));
         if let (Some(storage), Ok(dram)) = (&storage, &dram)
             && served.dram.insert(storage.id(), dram.clone()).is_none()
         {
@@ -116,7 +101,7 @@ fn load(config: &Config, clock: Clock) -> Vec<(EngineId, Result<Loaded<'_>, CliE
         let engines = (0..).map(EngineId).zip(&config.engine.0);
         let threads: Vec<_> =
             engines.map(|(id, settings)| (id, scope.spawn(move || load(id, settings)))).collect();
-        let panicked = |_| Some(Err(internal("loading the engine panicked")));
+        let panicked = |_| Some(Err(CliError::bug("loading the engine panicked")));
         threads
             .into_iter()
             .filter_map(|(id, thread)| Some((id, thread.join().unwrap_or_else(panicked)?)))

@@ -1,23 +1,24 @@
-//! The engines of this node, each with its present life. `actors::engine` supervises them.
+//! The engines of this node, each with its running instance.
 
 use crate::engines::queue::Queue;
 use engine::Engine;
+use parking_lot::{Mutex, RwLock};
 use protocol::event::EngineLoad;
 use protocol::id::EngineId;
 use protocol::op::{EngineSpec, LeaseId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 /// An engine from its start to its death.
 pub(crate) struct EngineInstance {
     pub(crate) engine: Arc<dyn Engine>,
-    /// It ends with the life, so that a hung engine keeps no batch slots from the next.
+    /// It ends with the instance, so that a hung engine keeps no batch slots from the next.
     pub(crate) queue: Queue,
     /// Leases that the engine has given up; at most one message for each.
     pub(crate) releases: mpsc::UnboundedSender<LeaseId>,
-    /// As the engine told last; `None` until it has measured its speed.
+    /// The engine's last report; `None` until it has measured its speed.
     load: Mutex<Option<EngineLoad>>,
     death: OnceLock<String>,
     ended: CancellationToken,
@@ -35,18 +36,20 @@ impl EngineInstance {
         Self { engine, queue, releases, load, death, ended }
     }
 
-    fn told(&self) -> Option<EngineLoad> {
-        *self.load.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reported(&self) -> Option<EngineLoad> {
+        *self.load.lock()
     }
 
     pub(crate) fn note_load(&self, load: EngineLoad) {
-        *self.load.lock().unwrap_or_else(PoisonError::into_inner) = Some(load);
+        *self.load.lock() = Some(load);
     }
 
     /// The engine's own load, and what waits for it.
     pub(crate) fn load(&self) -> EngineLoad {
         let total_blocks = self.engine.spec().slots;
-        self.queue.stats().add_to(EngineLoad { total_blocks, ..self.told().unwrap_or_default() })
+        self.queue
+            .stats()
+            .add_to(EngineLoad { total_blocks, ..self.reported().unwrap_or_default() })
     }
 
     /// Waits for its end: why the engine died, or `None` if the node stops.
@@ -56,13 +59,13 @@ impl EngineInstance {
     }
 }
 
-/// An engine through all its lives.
+/// An engine through all its restarts.
 #[derive(Clone)]
 pub(crate) struct Supervised {
     /// As it first started.
     pub(crate) spec: Arc<EngineSpec>,
     /// `None` while it is down.
-    pub(crate) life: Option<Arc<EngineInstance>>,
+    pub(crate) instance: Option<Arc<EngineInstance>>,
     /// How often it died.
     pub(crate) deaths: u64,
     /// Why it last died or did not start.
@@ -76,42 +79,47 @@ pub(crate) struct Engines(RwLock<BTreeMap<EngineId, Supervised>>);
 impl Engines {
     /// All of them, as they are now.
     pub(crate) fn all(&self) -> Vec<Supervised> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.0.read().values().cloned().collect()
     }
 
     /// Those that are up.
-    pub(crate) fn lives(&self) -> impl Iterator<Item = Arc<EngineInstance>> + use<> {
-        self.all().into_iter().filter_map(|engine| engine.life)
+    pub(crate) fn running(&self) -> impl Iterator<Item = Arc<EngineInstance>> + use<> {
+        self.all().into_iter().filter_map(|engine| engine.instance)
     }
 
     /// One, if it is up.
-    pub(crate) fn life(&self, id: EngineId) -> Option<Arc<EngineInstance>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&id)?.life.clone()
+    pub(crate) fn instance(&self, id: EngineId) -> Option<Arc<EngineInstance>> {
+        self.0.read().get(&id)?.instance.clone()
+    }
+
+    /// Attempts that run on them or wait for them.
+    pub(crate) fn attempts(&self) -> u64 {
+        self.running().map(|it| it.queue.stats()).map(|queue| queue.running + queue.waiting).sum()
     }
 
     /// Whether all that are up have measured their speed.
     pub(crate) fn are_measured(&self) -> bool {
-        self.lives().all(|life| life.told().is_some())
+        self.running().all(|instance| instance.reported().is_some())
     }
 
     /// An engine has started.
-    pub(crate) fn up(&self, life: Arc<EngineInstance>) {
-        let spec = Arc::new(life.engine.spec().clone());
-        let mut engines = self.0.write().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn up(&self, instance: Arc<EngineInstance>) {
+        let spec = Arc::new(instance.engine.spec().clone());
+        let mut engines = self.0.write();
         let entry = engines.entry(spec.engine);
-        entry.or_insert(Supervised { spec, life: None, deaths: 0, failure: None }).life =
-            Some(life);
+        entry.or_insert(Supervised { spec, instance: None, deaths: 0, failure: None }).instance =
+            Some(instance);
     }
 
     /// An engine has died, or did not start again. Its attempts end.
     pub(crate) fn down(&self, id: EngineId, why: String) {
-        let mut engines = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut engines = self.0.write();
         let Some(engine) = engines.get_mut(&id) else { return };
         engine.failure = Some(why.clone());
-        if let Some(life) = engine.life.take() {
+        if let Some(instance) = engine.instance.take() {
             engine.deaths += 1;
-            let _ = life.death.set(why);
-            life.ended.cancel();
+            let _ = instance.death.set(why);
+            instance.ended.cancel();
         }
     }
 }

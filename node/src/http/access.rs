@@ -3,97 +3,14 @@
 //! Any web page can make a browser send requests to loopback. Such a request has the page's
 //! `Origin` or, after DNS rebinding, its `Host`, so a loopback listener checks both.
 
-use crate::config::HttpConfig;
+use crate::config::{HttpConfig, OriginPattern, host_name};
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use common::address::Address;
-use serde::Deserialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
-
-/// An entry of `http.allowed_hosts`: a name, `*.domain` or `*`. Ports are not compared.
-#[derive(Deserialize, Debug, Clone)]
-#[serde(try_from = "String")]
-pub(crate) struct HostPattern(String);
-
-impl TryFrom<String> for HostPattern {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        if text.rsplit_once('/').is_some_and(|(_, bits)| bits.trim().parse::<u8>().is_ok()) {
-            return Err(format!("{text:?} is a range; list the hosts that clients put into URLs"));
-        }
-        Address::parse(&text).ok().as_ref().and_then(Self::of).ok_or_else(|| {
-            format!("{text:?} is not a host such as llm.example.com, *.example.com or *")
-        })
-    }
-}
-
-impl HostPattern {
-    fn of(address: &Address) -> Option<Self> {
-        let host = name(address);
-        let plain = |c: char| c.is_ascii_alphanumeric() || "-_[:]".contains(c);
-        let label = |label: &str| !label.is_empty() && label.chars().all(plain);
-        let valid = host == "*" || host.strip_prefix("*.").unwrap_or(&host).split('.').all(label);
-        valid.then_some(Self(host))
-    }
-
-    fn matches(&self, address: &Address) -> bool {
-        let host = name(address);
-        self.0.strip_prefix('*').map_or(host == self.0, |domain| host.ends_with(domain))
-    }
-}
-
-/// An entry of `http.allowed_origins`.
-#[derive(Deserialize, Debug, Clone)]
-#[serde(try_from = "String")]
-pub(crate) enum OriginPattern {
-    /// `*`, which includes the origin `null` of local files and sandboxed pages.
-    Any,
-    /// `SCHEME://HOST[:PORT]`. `port` is `None` for `:*`, and for schemes without ports.
-    Site { scheme: String, host: HostPattern, port: Option<u16> },
-}
-
-impl TryFrom<String> for OriginPattern {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        let text = common::files::unquote(&text);
-        if text == "*" {
-            return Ok(Self::Any);
-        }
-        let site = || {
-            let any_port = text.strip_suffix(":*");
-            let address = Address::parse(any_port.unwrap_or(text)).ok()?;
-            Some(Self::Site {
-                scheme: address.scheme()?.to_owned(),
-                host: HostPattern::of(&address)?,
-                port: address.port().ok().filter(|_| any_port.is_none()),
-            })
-        };
-        site().ok_or_else(|| {
-            format!("{text:?} is not an origin such as http://localhost:3000, https://*.example.com or *")
-        })
-    }
-}
-
-impl OriginPattern {
-    fn matches(&self, origin: &str) -> bool {
-        let Self::Site { scheme, host, port } = self else { return true };
-        Address::parse(origin).is_ok_and(|origin| {
-            origin.scheme() == Some(scheme)
-                && host.matches(&origin)
-                && port.is_none_or(|port| origin.port() == Ok(port))
-        })
-    }
-}
-
-/// The host without the final dot of a fully qualified name.
-fn name(address: &Address) -> String {
-    address.host().trim_end_matches('.').to_owned()
-}
 
 /// A header's value; empty if it is not text.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -104,7 +21,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 fn is_loopback(authority: &str) -> bool {
     Address::parse(authority).is_ok_and(|address| {
         let local =
-            address.ip().map_or_else(|| name(&address) == "localhost", |ip| ip.is_loopback());
+            address.ip().map_or_else(|| host_name(&address) == "localhost", |ip| ip.is_loopback());
         local && authority.to_ascii_lowercase().starts_with(&address.host())
     })
 }
@@ -134,7 +51,7 @@ fn host_refusal(config: &HttpConfig, peer: &SocketAddr, headers: &HeaderMap) -> 
         format!(
             "the Host {0} is not allowed; start the node with --allow-host {0} \
              (http.allowed_hosts), with API keys (http.keys) or with --insecure-http",
-            name(&host)
+            host_name(&host)
         )
     })
 }

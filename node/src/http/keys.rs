@@ -8,7 +8,6 @@ use serde::Deserialize;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 const HELP: &str = "each [[tenant]] has name, keys (a list of strings of 16 or more characters), and \
@@ -114,9 +113,9 @@ impl KeyFile {
 
     /// Keeps the keys up to date. When the file has become wrong this is told, and the keys that
     /// were good stay so.
-    pub(crate) async fn watch(mut self, stop: CancellationToken) {
+    pub(crate) async fn watch(mut self) {
         let meaning = "the API keys could not be reloaded; the previous keys remain valid";
-        reread::watch(stop, meaning, || self.look()).await;
+        reread::watch(meaning, || self.look()).await;
     }
 
     fn look(&mut self) -> Result<(), CliError> {

@@ -4,19 +4,15 @@ use common::CliError;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(1);
+/// Polling interval.
+const POLL: Duration = Duration::from_secs(1);
 
-/// Calls `look` now and again until `stop`. A problem is told once, with what it means.
-pub(crate) async fn watch(
-    stop: CancellationToken,
-    meaning: &'static str,
-    mut look: impl FnMut() -> Result<(), CliError>,
-) {
+/// Calls `look` now and again. A problem is told once, with what it means.
+pub(crate) async fn watch(meaning: &'static str, mut look: impl FnMut() -> Result<(), CliError>) {
     let mut told = String::new();
-    while stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
+    loop {
+        tokio::time::sleep(POLL).await;
         let problem = look().err().map(|fault| fault.to_string()).unwrap_or_default();
         if problem != told && !problem.is_empty() {
             tracing::error!(problem, "{meaning}");

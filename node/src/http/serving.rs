@@ -1,6 +1,6 @@
 //! Accepts, serves and closes the connections of an HTTP listener.
 
-use crate::drain::Drain;
+use crate::drain::DrainState;
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::ConnectInfo;
@@ -42,7 +42,7 @@ struct Server {
     idle: Duration,
     keep_alive: Option<HeaderValue>,
     tls: Option<TlsAcceptor>,
-    drain: Drain,
+    drain: Arc<DrainState>,
     /// Connections take no further request. Follows `stop` at the latest.
     hang_up: CancellationToken,
     stop: CancellationToken,
@@ -56,7 +56,7 @@ pub(super) async fn serve(
     router: Router,
     idle: Duration,
     tls: Option<TlsAcceptor>,
-    drain: Drain,
+    drain: Arc<DrainState>,
     stop: CancellationToken,
 ) {
     let keep_alive = format!("timeout={}", idle.as_secs()).try_into().ok();
@@ -68,7 +68,7 @@ pub(super) async fn serve(
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = server.drain.closed() => break,
+            () = server.drain.close_listener.cancelled() => break,
             () = server.stop.cancelled() => break,
         };
         match accepted {
@@ -96,7 +96,7 @@ pub(super) async fn serve(
         }
     }
     connections.close();
-    server.stop.run_until_cancelled(server.drain.half_time()).await;
+    server.stop.run_until_cancelled(server.drain.close_idle.cancelled()).await;
     server.hang_up.cancel();
     connections.wait().await;
 }
@@ -197,7 +197,7 @@ mod tests {
     /// F7, on a simulated clock.
     #[tokio::test(start_paused = true)]
     async fn a_client_that_never_stops_sending_is_cut_off() {
-        let (router, drain, stop) = (Router::new(), Drain::default(), CancellationToken::new());
+        let (router, drain, stop) = (Router::new(), Arc::default(), CancellationToken::new());
         let (idle, hang_up) = (LINGER * 9, stop.clone());
         let server = Server { router, idle, keep_alive: None, tls: None, drain, hang_up, stop };
         let (mut client, stream) = tokio::io::duplex(1 << 10);

@@ -13,7 +13,6 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 /// The certificate of now.
@@ -57,9 +56,9 @@ impl Certificate {
     }
 
     /// Keeps it up to date.
-    pub(super) async fn watch(mut self, stop: CancellationToken) {
+    pub(super) async fn watch(mut self) {
         let meaning = "the TLS certificate could not be reloaded; the previous one stays in use";
-        watch(stop, meaning, || self.look()).await;
+        watch(meaning, || self.look()).await;
     }
 
     fn look(&mut self) -> Result<(), CliError> {

@@ -1,9 +1,14 @@
 //! Drives [`Run`], one attempt on this node: connects it to the queue, the block manager and the engine.
 
-use crate::actors::dispatch::Dispatcher;
+use crate::actors::block_manager::BlockManagerRef;
+use crate::actors::messages::BlockCall;
+use crate::blocks::bucket::Bucket;
+use crate::catalog::Catalog;
+use crate::clock::Clock;
+use crate::cluster::members::Members;
+use crate::drain::DrainState;
 use crate::engines::queue::Ticket;
-use crate::engines::table::EngineInstance;
-use crate::node::Node;
+use crate::engines::table::{EngineInstance, Engines};
 use engine::Job;
 use protocol::machine::Machine;
 use protocol::op::{Grant, Kv, LeaseId};
@@ -12,19 +17,31 @@ use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
-use wiring::Input;
-use wiring::request::Run;
 use wiring::request::run::{self, In, Out};
+use wiring::request::{Context, Run};
 
 /// Items between engine and SSE writer; a slower reader pauses its sequence.
 pub(crate) const STREAM_ITEMS: usize = 64;
+
+/// What attempts on this node's engines use.
+pub(crate) struct Local {
+    /// The index and the loads, by which requests are placed.
+    pub(crate) context: Arc<Context>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) engines: Arc<Engines>,
+    pub(crate) block_manager: BlockManagerRef,
+    pub(crate) bucket: Option<Arc<Bucket>>,
+    pub(crate) drain: Arc<DrainState>,
+    pub(crate) clock: Clock,
+}
 
 /// A job's hold on its batch slot and its lease. The engine drops it when no more write can land.
 struct Guard {
     lease: Option<LeaseId>,
     /// Releases go behind the engine's events: blocks sealed in its last step would be lost otherwise.
     releases: mpsc::UnboundedSender<LeaseId>,
-    board: Arc<Dispatcher>,
+    block_manager: BlockManagerRef,
     _ticket: Option<Ticket>,
 }
 
@@ -33,7 +50,7 @@ impl Drop for Guard {
         if let Some(lease) = self.lease
             && self.releases.send(lease).is_err()
         {
-            self.board.send(Input::Store(kvstore::In::Released(lease)));
+            self.block_manager.send(kvstore::In::Released(lease));
         }
     }
 }
@@ -48,8 +65,8 @@ enum Awaited {
 
 /// An attempt on this node. Dropping it cancels.
 pub(crate) struct Running {
-    node: Arc<Node>,
-    life: Arc<EngineInstance>,
+    local: Arc<Local>,
+    instance: Arc<EngineInstance>,
     run: Run,
     arrived: Instant,
     ticket: Option<Ticket>,
@@ -63,32 +80,33 @@ pub(crate) struct Running {
 impl Running {
     /// Takes an attempt or sends it back. `forwarded` says that another node placed it.
     pub(crate) fn start(
-        node: &Arc<Node>,
+        local: &Arc<Local>,
         mut request: ServeRequest,
         forwarded: bool,
     ) -> Result<Self, ServeAnswer> {
-        let life = node.engines.life(request.placed.plan.prefill.engine);
-        let life = life.ok_or(ServeAnswer::Refused(Refusal::Gone))?;
-        let spec = life.engine.spec();
-        let (prompt, routing) = (&request.prompt, node.namespace_on(spec, &request.prompt.model));
+        let instance = local.engines.instance(request.placed.plan.prefill.engine);
+        let instance = instance.ok_or(ServeAnswer::Refused(Refusal::Gone))?;
+        let spec = instance.engine.spec();
+        let (prompt, routing) =
+            (&request.prompt, local.catalog.namespace_on(spec, &request.prompt.model));
         let engine = run::Engine {
             context: spec.context,
             owns_kv: spec.owns_kv,
             shares_kv: spec.shares_kv(),
-            load: forwarded.then(|| life.load()),
-            bucket: node.bucket.is_some(),
-            draining: node.drain.is_on(),
-            key: node.key_within(routing, &prompt.tenant, prompt.salt.as_ref()),
+            load: forwarded.then(|| instance.load()),
+            bucket: local.bucket.is_some(),
+            draining: local.drain.is_on(),
+            key: local.members.routing_key(routing, &prompt.tenant, prompt.salt.as_ref()),
         };
         if routing.lora.is_some() {
             request.prompt.controls.lora = Some(request.prompt.model.clone());
         }
         let mut out = Vec::new();
-        let run = Run::start(node.requests.clone(), request, engine, node.clock.now(), &mut out)?;
-        let (node, arrived, awaited) = (node.clone(), Instant::now(), Awaited::Nothing);
+        let run = Run::start(local.context.clone(), request, engine, local.clock.now(), &mut out)?;
+        let (local, arrived, awaited) = (local.clone(), Instant::now(), Awaited::Nothing);
         let mut running = Self {
-            node,
-            life,
+            local,
+            instance,
             run,
             arrived,
             ticket: None,
@@ -104,14 +122,14 @@ impl Running {
     /// The next answer; `None` after the last. May be dropped and called again.
     pub(crate) async fn next(&mut self) -> Option<ServeAnswer> {
         while self.answer.is_none() && !self.run.is_over() {
-            let pause = self.run.deadline().map(|until| self.node.clock.until(until));
+            let pause = self.run.deadline().map(|until| self.local.clock.until(until));
             let input = tokio::select! {
                 biased;
                 Some(input) = async { self.decisions.as_mut()?.recv().await } => Some(input),
                 input = self.awaited.next(pause) => input,
-                why = self.life.ended() => Some(why.map_or(In::Stop, In::EngineDied)),
+                why = self.instance.ended() => Some(why.map_or(In::Stop, In::EngineDied)),
             };
-            let now = self.node.clock.now();
+            let now = self.local.clock.now();
             match input {
                 Some(input) => self.run.handle(now, input, &mut self.out),
                 None => self.run.tick(now, &mut self.out),
@@ -139,19 +157,21 @@ impl Running {
                     self.awaited = Awaited::Probe(Box::pin(self.probe(cached, prefill)));
                 }
                 Out::Enqueue(arrival) => {
-                    let (ticket, decisions) = self.life.queue.enter(arrival);
+                    let (ticket, decisions) = self.instance.queue.enter(arrival);
                     (self.ticket, self.decisions) = (Some(ticket), Some(decisions));
                 }
-                Out::Queue(input) => self.life.queue.tell(input),
+                Out::Queue(input) => self.instance.queue.tell(input),
                 Out::Leave(_) => self.ticket = None,
                 Out::Lease(prepare) => {
-                    self.awaited = Awaited::Lease(self.node.board.lease(prepare));
+                    self.awaited = Awaited::Lease(
+                        self.local.block_manager.ask(|reply| BlockCall::Lease(prepare, reply)),
+                    );
                 }
-                Out::Release(lease) => self.node.board.release(lease),
-                Out::Store(input) => self.node.board.send(Input::Store(input)),
+                Out::Release(lease) => self.local.block_manager.release(lease),
+                Out::Store(input) => self.local.block_manager.send(input),
                 Out::Submit(kv) => {
                     let submitted = In::Submitted(self.submit(kv));
-                    self.run.handle(self.node.clock.now(), submitted, &mut self.out);
+                    self.run.handle(self.local.clock.now(), submitted, &mut self.out);
                     self.perform();
                 }
                 Out::Abort => self.awaited = Awaited::Nothing,
@@ -166,8 +186,11 @@ impl Running {
         cached: u32,
         prefill: protocol::time::Span,
     ) -> impl Future<Output = u32> + use<> {
-        let (node, storage, prompt) =
-            (self.node.clone(), &self.life.engine.spec().storage, &self.run.request().prompt);
+        let (bucket, storage, prompt) = (
+            self.local.bucket.clone(),
+            &self.instance.engine.spec().storage,
+            &self.run.request().prompt,
+        );
         let (size, id) = (storage.block_tokens as usize, storage.id());
         let (first, usable) =
             (cached as usize / size, prompt.tokens.len().saturating_sub(1) / size);
@@ -178,9 +201,8 @@ impl Running {
             .collect();
         let bytes = keys.len() as u64 * storage.block_bytes;
         async move {
-            let Some(bucket) = &node.bucket else { return 0 };
-            ((first + bucket.probe(&node, &keys, bytes, Duration::from_nanos(prefill.0)).await)
-                * size) as u32
+            let Some(bucket) = bucket else { return 0 };
+            ((first + bucket.probe(&keys, bytes, prefill).await) * size) as u32
         }
     }
 
@@ -192,12 +214,12 @@ impl Running {
                 Kv::Slots(grant) => Some(grant.lease),
                 Kv::Own(own) => own.loan.as_ref().map(|grant| grant.lease),
             },
-            releases: self.life.releases.clone(),
-            board: self.node.board.clone(),
+            releases: self.instance.releases.clone(),
+            block_manager: self.local.block_manager.clone(),
             _ticket: self.ticket.take(),
         };
         let ServeRequest { prompt, resumed, .. } = self.run.request();
-        self.life.engine.submit(Job {
+        self.instance.engine.submit(Job {
             request: prompt.id,
             kv,
             prompt: prompt.tokens.clone(),
@@ -208,7 +230,7 @@ impl Running {
             constraint: prompt.constraint.clone(),
             priority: prompt.hints.priority,
             arrived: self.arrived,
-            serving_node: self.node.id,
+            serving_node: self.local.members.id,
             sink,
             guard: Box::new(guard),
         })
@@ -217,7 +239,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.run.handle(self.node.clock.now(), In::Cancel, &mut self.out);
+        self.run.handle(self.local.clock.now(), In::Cancel, &mut self.out);
         self.perform();
     }
 }

@@ -1,14 +1,22 @@
 //! Drives [`Ask`], a request on its entry node: opens its attempts here or on other nodes, and passes
 //! its items on.
 
-use crate::admin::metrics::Tally;
-use crate::node::Node;
-use crate::requests::attempt::{Running, STREAM_ITEMS};
+use crate::actors::dispatch::Dispatcher;
+use crate::blocks::orders::Orders;
+use crate::blocks::purges::Purges;
+use crate::config::PlacementConfig;
+use crate::events::{Event, Events};
+use crate::jobs::Jobs;
+use crate::requests::attempt::{Local, Running, STREAM_ITEMS};
+use crate::requests::tally::Tally;
+use crate::usage::{Accounting, Meter};
 use frontend::{Served, Want};
 use futures::future::BoxFuture;
+use protocol::hash::RoutingNamespace;
 use protocol::id::RequestId;
 use protocol::machine::Machine;
 use protocol::prompt::{Prompt, Refusal, StreamItem};
+use protocol::wire::handshake::VERSION;
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use router::external::Outcome;
 use std::collections::VecDeque;
@@ -16,91 +24,135 @@ use std::pin::Pin;
 use std::sync::Arc;
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::Sleep;
+use transfer::Transfer;
 use wiring::Input;
 use wiring::request::ask::{In, Out};
 use wiring::request::{Ask, Route};
 
-/// Serves a prompt somewhere in the cluster. Dropping the future or its receiver cancels.
-pub(crate) async fn serve(node: Arc<Node>, prompt: Prompt, want: Want) -> Result<Served, Refusal> {
-    let served = begin(&node, prompt, want).await;
-    Tally::count(if served.is_ok() { &node.tally.served } else { &node.tally.refused });
-    served
+/// What the requests that enter at this node use.
+pub(crate) struct Requests {
+    pub(crate) local: Arc<Local>,
+    pub(crate) placement: PlacementConfig,
+    /// The policy, if it is written in Python.
+    pub(crate) python: Option<policy::Policy>,
+    pub(crate) transfer: Arc<Transfer>,
+    pub(crate) purges: Arc<Purges>,
+    pub(crate) orders: Orders,
+    pub(crate) usage: Arc<Accounting>,
+    pub(crate) tally: Tally,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+    pub(crate) events: Events,
+    pub(crate) jobs: Jobs,
 }
 
-/// Where a client's prompt may run, and where the Python policy wants it.
-pub(crate) async fn route(node: &Node, prompt: &Prompt, want: Want) -> Result<Route, Refusal> {
-    let no_target = || Refusal::NoTarget { model: prompt.model.clone() };
-    let (namespace, _) = node.catalog.routing(&prompt.model).ok_or_else(no_target)?;
-    let needs = node.config.placement.needs(want.class.as_deref(), want.needs);
-    let needs = needs.map_err(Refusal::Unsupported)?;
-    let mut route = Route { only: want.target, needs, ..node.route(&namespace, prompt) };
-    if let Some(policy) = node.python.as_ref().filter(|_| route.only.is_none()) {
-        let now = node.clock.now();
-        let question = node.requests.price(prompt, &route, &[], now).question(prompt, now);
-        if let Some(question) = question {
-            route.chosen = policy.choose(&question).await;
-        }
+impl Requests {
+    /// Serves a prompt somewhere in the cluster. Dropping the future or its receiver cancels.
+    pub(crate) async fn serve(
+        self: Arc<Self>,
+        prompt: Prompt,
+        want: Want,
+    ) -> Result<Served, Refusal> {
+        let served = self.begin(prompt, want).await;
+        Tally::count(if served.is_ok() { &self.tally.served } else { &self.tally.refused });
+        served
     }
-    Ok(route)
-}
 
-async fn begin(node: &Arc<Node>, prompt: Prompt, mut want: Want) -> Result<Served, Refusal> {
-    want.key.iter().for_each(|key| node.audit.request(&prompt, key));
-    let mut meter = crate::usage::Meter::new(node, prompt.tenant.clone(), want.key.take());
-    let last = prompt.session.clone().filter(|_| prompt.hints.session_final);
-    let last = last.map(|session| protocol::kv::Order::Final(prompt.tenant.clone(), session));
-    let route = route(node, &prompt, want).await?;
-    let (id, needed, mut out) = (prompt.id, prompt.controls.version(), Vec::new());
-    let ask = Ask::start(node.requests.clone(), prompt, route, node.clock.now(), &mut out);
-    let mut asking = Asking::new(node, id, ask, out);
-    let first = match asking.next().await {
-        Some(ServeAnswer::Item(first)) => first,
-        Some(ServeAnswer::Refused(refusal)) => return Err(refusal),
-        _ => return Err(Refusal::Gone),
-    };
-    let (sink, items) = mpsc::channel(STREAM_ITEMS);
-    meter.item(&first);
-    let _ = sink.try_send(first);
-    let (serving_node, outcome) = std::mem::take(&mut asking.placed);
-    let without_controls = asking.ask.prompt().controls.version() < needed;
-    let counted = node.clone();
-    node.tasks.spawn(async move {
-        let item = |answer| {
-            let ServeAnswer::Item(item) = answer else { return None };
-            counted.tally.item(&item);
-            meter.item(&item);
-            if let (Some(policy), StreamItem::Finished(finish)) = (&counted.python, &item) {
-                policy.observe(&Outcome::new(id, finish, counted.clock.now()));
+    fn route_within(&self, namespace: &RoutingNamespace, prompt: &Prompt) -> Route {
+        Route::new(
+            namespace.id(),
+            self.local.members.routing_key(namespace, &prompt.tenant, prompt.salt.as_ref()),
+        )
+    }
+
+    /// Where a client's prompt may run, and where the Python policy wants it.
+    pub(crate) async fn route(&self, prompt: &Prompt, want: Want) -> Result<Route, Refusal> {
+        let no_target = || Refusal::NoTarget { model: prompt.model.clone() };
+        let (namespace, _) = self.local.catalog.routing(&prompt.model).ok_or_else(no_target)?;
+        let needs = self.placement.needs(want.class.as_deref(), want.needs);
+        let needs = needs.map_err(Refusal::Unsupported)?;
+        let mut route = Route { only: want.target, needs, ..self.route_within(&namespace, prompt) };
+        if let Some(policy) = self.python.as_ref().filter(|_| route.only.is_none()) {
+            let now = self.local.clock.now();
+            let question = self.local.context.price(prompt, &route, &[], now).question(prompt, now);
+            if let Some(question) = question {
+                route.chosen = policy.choose(&question).await;
             }
-            Some(item)
-        };
-        asking.relay::<StreamItem>(&sink, item).await;
-        drop((sink, meter));
-        if let Some(order) = last {
-            counted.order_all(&order).await;
         }
-    });
-    Ok(Served { items, serving_node, outcome, without_controls })
-}
+        Ok(route)
+    }
 
-/// Serves an attempt of an entry node that is too old to continue it elsewhere.
-pub(crate) async fn on_behalf(
-    node: &Arc<Node>,
-    version: u16,
-    request: ServeRequest,
-    answers: &mpsc::Sender<ServeAnswer>,
-) {
-    let Some(life) = node.engines.life(request.placed.plan.prefill.engine) else {
-        let _ = answers.send(ServeAnswer::Refused(Refusal::Gone)).await;
-        return;
-    };
-    let namespace = node.namespace_on(life.engine.spec(), &request.prompt.model);
-    let route = node.route(namespace, &request.prompt);
-    drop(life);
-    let _open = node.drain.request();
-    let (id, mut out) = (request.prompt.id, Vec::new());
-    let ask = Ask::on_behalf(node.requests.clone(), request, route, node.clock.now(), &mut out);
-    Asking::new(node, id, ask, out).relay(answers, |answer| answer.for_version(version)).await;
+    async fn begin(self: &Arc<Self>, prompt: Prompt, mut want: Want) -> Result<Served, Refusal> {
+        if let Some(event) = want.key.as_ref().and_then(|key| Event::of_request(&prompt, key)) {
+            self.events.publish(event);
+        }
+        let mut meter = Meter::new(&self.usage, prompt.tenant.clone(), want.key.take());
+        let last = prompt.session.clone().filter(|_| prompt.hints.session_final);
+        let last = last.map(|session| protocol::kv::Order::Final(prompt.tenant.clone(), session));
+        let route = self.route(&prompt, want).await?;
+        let (id, needed, mut out) = (prompt.id, prompt.controls.version(), Vec::new());
+        let ask =
+            Ask::start(self.local.context.clone(), prompt, route, self.local.clock.now(), &mut out);
+        let mut asking = Asking::new(self, id, ask, out);
+        let first = match asking.next().await {
+            Some(ServeAnswer::Item(first)) => first,
+            Some(ServeAnswer::Refused(refusal)) => return Err(refusal),
+            _ => return Err(Refusal::Gone),
+        };
+        let (sink, items) = mpsc::channel(STREAM_ITEMS);
+        meter.item(&first);
+        let _ = sink.try_send(first);
+        let (serving_node, outcome) = std::mem::take(&mut asking.placed);
+        let without_controls = asking.ask.prompt().controls.version() < needed;
+        let requests = self.clone();
+        self.jobs.request(async move {
+            let item = |answer| {
+                let ServeAnswer::Item(item) = answer else { return None };
+                requests.tally.item(&item);
+                meter.item(&item);
+                if let (Some(policy), StreamItem::Finished(finish)) = (&requests.python, &item) {
+                    policy.observe(&Outcome::new(id, finish, requests.local.clock.now()));
+                }
+                Some(item)
+            };
+            asking.relay::<StreamItem>(&sink, item).await;
+            drop((sink, meter));
+            if let Some(order) = last {
+                requests.orders.to_all(&order).await;
+            }
+        });
+        Ok(Served { items, serving_node, outcome, without_controls })
+    }
+
+    /// Serves an attempt that another entry node has placed here. If that node is too old to continue it
+    /// elsewhere, this one does so on its behalf.
+    pub(crate) async fn serve_forwarded(
+        self: &Arc<Self>,
+        version: u16,
+        request: ServeRequest,
+        answers: &mpsc::Sender<ServeAnswer>,
+    ) {
+        tracing::debug!(request = ?request.prompt.id, "serving a forwarded request");
+        if version >= VERSION {
+            return match Running::start(&self.local, request, true) {
+                Ok(running) => running.forward(answers).await,
+                Err(answer) => drop(answers.send(answer).await),
+            };
+        }
+        let Local { engines, catalog, drain, context, clock, .. } = &*self.local;
+        let route = engines.instance(request.placed.plan.prefill.engine).map(|it| {
+            self.route_within(
+                catalog.namespace_on(it.engine.spec(), &request.prompt.model),
+                &request.prompt,
+            )
+        });
+        let Some(route) = route else {
+            return drop(answers.send(ServeAnswer::Refused(Refusal::Gone)).await);
+        };
+        let _open = drain.request();
+        let (id, mut out) = (request.prompt.id, Vec::new());
+        let ask = Ask::on_behalf(context.clone(), request, route, clock.now(), &mut out);
+        Asking::new(self, id, ask, out).relay(answers, |answer| answer.for_version(version)).await;
+    }
 }
 
 /// The open attempt of a request. Dropping it cancels.
@@ -113,17 +165,18 @@ enum Attempt {
 }
 
 impl Attempt {
-    fn open(node: &Arc<Node>, request: ServeRequest, forwarded: bool) -> Self {
+    fn open(requests: &Arc<Requests>, request: ServeRequest, forwarded: bool) -> Self {
         let target = request.placed.plan.prefill.node;
-        if target == node.id {
-            let running = Running::start(node, request, forwarded);
+        if target == requests.local.members.id {
+            let running = Running::start(&requests.local, request, forwarded);
             return running.map_or_else(Self::SentBack, |running| Self::Here(Box::new(running)));
         }
-        let (node, addresses) = (node.clone(), node.roster.addresses(&target));
+        let (requests, addresses) =
+            (requests.clone(), requests.local.members.roster.addresses(&target));
         Self::Connecting(Box::pin(async move {
             // It may have missed a purge. One that cannot be told stays pending, and serves.
-            let _ = node.share_purges(target).await;
-            let answers = node.transfer.serve(target, &addresses, request).await;
+            let _ = requests.purges.share(target).await;
+            let answers = requests.transfer.serve(target, &addresses, request).await;
             let log = |error: &_| tracing::info!(peer = %target.short(), %error, "could not forward a request");
             answers.inspect_err(log).ok()
         }))
@@ -144,7 +197,7 @@ impl Attempt {
 }
 
 struct Asking {
-    node: Arc<Node>,
+    requests: Arc<Requests>,
     id: RequestId,
     ask: Ask,
     out: Vec<Out>,
@@ -158,10 +211,10 @@ struct Asking {
 }
 
 impl Asking {
-    fn new(node: &Arc<Node>, id: RequestId, ask: Ask, out: Vec<Out>) -> Self {
-        let wait = node.clock.until(ask.deadline().unwrap_or_default());
+    fn new(requests: &Arc<Requests>, id: RequestId, ask: Ask, out: Vec<Out>) -> Self {
+        let wait = requests.local.clock.until(ask.deadline().unwrap_or_default());
         let mut asking = Self {
-            node: node.clone(),
+            requests: requests.clone(),
             id,
             ask,
             out,
@@ -223,13 +276,13 @@ impl Asking {
     }
 
     fn handle(&mut self, input: In) {
-        self.ask.handle(self.node.clock.now(), input, &mut self.out);
+        self.ask.handle(self.requests.local.clock.now(), input, &mut self.out);
         self.perform();
     }
 
     fn tick(&mut self) {
-        let clock = self.node.clock;
-        if self.node.stop.is_cancelled() {
+        let clock = self.requests.local.clock;
+        if self.requests.jobs.stop().is_cancelled() {
             self.handle(In::Stop);
         }
         self.ask.tick(clock.now(), &mut self.out);
@@ -238,20 +291,22 @@ impl Asking {
     }
 
     fn perform(&mut self) {
-        let (node, request) = (&self.node, self.id);
+        let (requests, request) = (&self.requests, self.id);
         for effect in self.out.drain(..) {
             match effect {
                 Out::Open(attempt) => {
                     let placed = &attempt.placed;
                     self.placed = (placed.plan.prefill.node.to_string(), placed.outcome.clone());
-                    self.attempt = Attempt::open(node, *attempt, self.ask.is_on_behalf());
+                    self.attempt = Attempt::open(requests, *attempt, self.ask.is_on_behalf());
                 }
                 Out::Close => self.attempt = Attempt::None,
                 Out::Prefill(attempt) => {
                     self.prefill =
-                        attempt.map_or(Attempt::None, |it| Attempt::open(node, *it, false));
+                        attempt.map_or(Attempt::None, |it| Attempt::open(requests, *it, false));
                 }
-                Out::Announce(placed) => node.board.send(Input::Gossip(gossip::In::Placed(placed))),
+                Out::Announce(placed) => {
+                    requests.dispatcher.send(Input::Gossip(gossip::In::Placed(placed)));
+                }
                 Out::Late(target) => tracing::warn!(
                     peer = %target.node.short(),
                     "a node answers much later than its reports imply, and gets fewer requests; check its load"
@@ -261,7 +316,7 @@ impl Asking {
                 }
                 Out::Answer(answer) => self.answers.push_back(answer),
                 Out::Setback(peer, cause) => {
-                    Tally::count(&node.tally.replaced);
+                    Tally::count(&requests.tally.replaced);
                     let (routine, peer, cause) = (!cause.is_loss(), peer.short(), cause.name());
                     match routine {
                         true => tracing::debug!(%request, %peer, cause, "an attempt ended early"),
@@ -269,7 +324,7 @@ impl Asking {
                     }
                 }
                 Out::Stuck => {
-                    Tally::count(&node.tally.broken);
+                    Tally::count(&requests.tally.broken);
                     tracing::info!(%request, "a client is not reading its response; cancelling the request");
                 }
             }

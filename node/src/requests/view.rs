@@ -1,10 +1,13 @@
 //! The cluster as the frontend sees it.
 
+use crate::actors::records::RecordsRef;
 use crate::clock::Clock;
-use crate::node::Node;
+use crate::requests::attempt::Local;
+use crate::requests::entry::Requests;
 use frontend::{Cluster, Kept, RecordName, Served, ServedModel, Unkept, Want};
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
+use protocol::event::{MemberState, MemberView};
 use protocol::hash::{ClientSalt, PrefixHash, RoutingKey};
 use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Done, Order};
@@ -14,25 +17,47 @@ use protocol::time::Span;
 use std::sync::Arc;
 
 /// One node's view of the cluster.
-pub(crate) struct View(pub(crate) Arc<Node>);
+pub(crate) struct View {
+    pub(crate) requests: Arc<Requests>,
+    pub(crate) records: RecordsRef,
+}
 
 impl Cluster for View {
     fn models(&self) -> Arc<[ServedModel]> {
-        self.0.catalog.models()
+        self.requests.local.catalog.models()
     }
 
     fn awaits(&self, model: Option<&str>) -> bool {
-        self.0.catalog.awaits(model)
+        self.requests.local.catalog.awaits(model)
     }
 
     fn readiness(&self) -> Result<(), String> {
-        self.0.readiness()
+        let Local { drain, catalog, engines, members, .. } = &*self.requests.local;
+        if drain.is_on() {
+            return Err("this node is draining".into());
+        }
+        let routed = catalog.routed();
+        let serves = |view: &MemberView| {
+            view.state == MemberState::Alive
+                && view.engines.iter().any(|engine| routed.contains(&engine.routing))
+        };
+        let here = engines.running().next().is_some();
+        if here || members.views.read().values().any(serves) {
+            return Ok(());
+        }
+        let models = catalog.models();
+        let names: Vec<&str> = models.iter().map(|model| model.name.as_str()).collect();
+        Err(match (names.is_empty(), catalog.awaits(None)) {
+            (false, _) => format!("no node serves the model {} now", names.join(", ")),
+            (true, true) => "the tokenizer of another node's model is still being fetched".into(),
+            (true, false) => "no node of this cluster serves a model".into(),
+        })
     }
 
     fn isolation(&self) -> Option<String> {
         // Without addresses: `/health` needs no key.
         let text = "this node reaches no other member; `dynamo-node status` says why";
-        self.0.reach().alone.then(|| text.into())
+        self.requests.local.members.reach.read().alone.then(|| text.into())
     }
 
     fn routing_key(
@@ -41,19 +66,20 @@ impl Cluster for View {
         tenant: &TenantId,
         salt: Option<&ClientSalt>,
     ) -> Option<RoutingKey> {
-        self.0.routing_key(served, tenant, salt)
+        let Local { members, catalog, .. } = &*self.requests.local;
+        Some(members.routing_key(&catalog.namespace(served)?, tenant, salt))
     }
 
     fn serve(&self, prompt: Prompt, want: Want) -> BoxFuture<'static, Result<Served, Refusal>> {
-        Box::pin(crate::requests::entry::serve(self.0.clone(), prompt, want))
+        Box::pin(self.requests.clone().serve(prompt, want))
     }
 
     fn order(&self, to: Option<NodeId>, order: Order) -> BoxFuture<'static, Done> {
-        let node = self.0.clone();
+        let orders = self.requests.orders.clone();
         Box::pin(async move {
             let answers = match to {
-                Some(member) => vec![(member, node.order(member, order).await)],
-                None => node.order_all(&order).await,
+                Some(member) => vec![(member, orders.to(member, order).await)],
+                None => orders.to_all(&order).await,
             };
             let all = answers.into_iter().filter_map(|(_, done)| done.ok());
             all.fold(Done::default(), |sum, it| Done {
@@ -65,7 +91,7 @@ impl Cluster for View {
     }
 
     fn holders(&self, prefix: &[PrefixHash]) -> Vec<(NodeId, PrefixHash)> {
-        let wiring::request::Context { index, loads, .. } = &*self.0.requests;
+        let wiring::request::Context { index, loads, .. } = &*self.requests.local.context;
         let mut runs = index.held(prefix, u32::MAX, loads.forms());
         // A node's longest run comes last.
         runs.sort_by_key(|run| run.tokens);
@@ -75,7 +101,7 @@ impl Cluster for View {
     }
 
     fn sealing_secret(&self, tenant: &TenantId) -> [u8; 32] {
-        self.0.tenant_secret(tenant)
+        self.requests.local.members.tenant_secret(tenant, None)
     }
 
     fn keep(
@@ -84,9 +110,9 @@ impl Cluster for View {
         value: Vec<u8>,
         ttl: Span,
     ) -> BoxFuture<'static, Result<Kept, Unkept>> {
-        let state = self.0.state.clone();
+        let records = self.records.clone();
         Box::pin(async move {
-            match state.put(RecordKind::Response, key(name), value, ttl).await.map_err(unkept)? {
+            match records.put(RecordKind::Response, key(name), value, ttl).await.map_err(unkept)? {
                 protocol::state::Kept::Safe => Ok(Kept::Safe),
                 protocol::state::Kept::Degraded { .. } => Ok(Kept::Degraded),
             }
@@ -94,19 +120,19 @@ impl Cluster for View {
     }
 
     fn recall(&self, name: RecordName) -> BoxFuture<'static, Result<Option<Vec<u8>>, Unkept>> {
-        let state = self.0.state.clone();
-        let get = async move { state.get(RecordKind::Response, key(name)).await };
+        let records = self.records.clone();
+        let get = async move { records.get(RecordKind::Response, key(name)).await };
         Box::pin(get.map_err(unkept))
     }
 
     fn forget(&self, name: RecordName) -> BoxFuture<'static, Result<bool, Unkept>> {
-        let state = self.0.state.clone();
-        let delete = async move { state.delete(RecordKind::Response, key(name)).await };
+        let records = self.records.clone();
+        let delete = async move { records.delete(RecordKind::Response, key(name)).await };
         Box::pin(delete.map_err(unkept))
     }
 
     fn entry_node(&self) -> String {
-        self.0.id.to_string()
+        self.requests.local.members.id.to_string()
     }
 
     fn now_unix(&self) -> u64 {

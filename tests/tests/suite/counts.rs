@@ -1,7 +1,7 @@
 //! The last lines of `./dev test`, which `tests/count.sh` makes from the logs of the test runners.
 
+use crate::architecture::root;
 use crate::command::Bench;
-use crate::house::root;
 use std::process::Command;
 
 /// Whether the run passes, and its last lines. `count` may read the files `log` and `skips`.

@@ -250,3 +250,25 @@ async fn a_member_that_left_is_not_missed_after_a_restart() {
     eventually("it is back", async || a.get("/health").await?["alone"].is_null().then_some(()))
         .await;
 }
+
+#[tokio::test]
+async fn a_node_looks_for_missing_members_again_after_a_cancelled_drain() {
+    let bench = Bench::new();
+    let [a, b] = ["a", "b"].map(|name| Machine::new(&bench, name));
+    let _a = a.run("start").await;
+    let killed = b.run(&a.join()).await;
+    a.meets(&b).await;
+    assert_eq!(bench.run(&format!("drain --node {}", a.url())).code, Some(0));
+    drop(killed);
+    eventually("b is dead", async || {
+        a.get("/admin/v1/status").await?["nodes"].to_string().contains("\"dead\"").then_some(())
+    })
+    .await;
+    assert_eq!(bench.run(&format!("drain --cancel --node {}", a.url())).code, Some(0));
+    a.is_alone(&b.address()).await;
+    let jobs = &a.get("/admin/v1/status").await.unwrap()["jobs"];
+    let job = serde_json::json!({ "name": "reconnect", "restarts": 0 });
+    assert!(jobs.as_array().unwrap().contains(&job), "{jobs}");
+    let log = bench.run(&format!("audit export --node {}", a.url())).stdout;
+    assert_eq!(log.matches("\"event\":\"admitted\"").count(), 1, "{log}");
+}

@@ -16,6 +16,7 @@ mod servers;
 mod stream;
 
 mod access;
+mod architecture;
 mod audit;
 mod bucket;
 mod checkpoints;
@@ -37,7 +38,6 @@ mod fetches;
 mod garbage;
 mod gone_clients;
 mod guests;
-mod house;
 mod hub;
 mod inputs;
 mod isolation;

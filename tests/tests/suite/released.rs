@@ -1,7 +1,7 @@
 //! This build and the releases in `../shared/releases`: it opens their data folders, they open its
 //! own, and they form one cluster.
 
-use crate::house::root;
+use crate::architecture::root;
 use crate::kit::{Cluster, PATIENCE, binary, entry_only, eventually, mock, with_config};
 use crate::models::tiny;
 use crate::prompts::text;

@@ -1,39 +1,66 @@
 use super::*;
+use crate::actors::recorder::recorder;
 use protocol::op::OpId;
-use std::sync::Mutex;
 
-#[derive(Default)]
-struct Store(Mutex<Vec<DiskEvent>>);
-
-impl Ear for Store {
-    fn tell(&self, input: kvstore::In) {
-        match input {
-            kvstore::In::Disk(_, event) => self.0.lock().unwrap().push(event),
-            other => panic!("{other:?}"),
-        }
-    }
+fn grant(lease: u64) -> Delivery {
+    Delivery::Granted(Grant::new(LeaseId(lease), vec![]))
 }
 
-fn events() -> Vec<DiskEvent> {
-    vec![
+fn read(read: u64) -> Delivery {
+    Delivery::ReadGranted { read: ReadId(read), blocks: vec![] }
+}
+
+fn expect<K: Ord, T>(
+    callers: &mut BTreeMap<K, oneshot::Sender<T>>,
+    key: K,
+) -> oneshot::Receiver<T> {
+    let (caller, answer) = oneshot::channel();
+    callers.insert(key, caller);
+    answer
+}
+
+#[test]
+fn answers_reach_those_who_wait() {
+    let mut callers = Callers::default();
+    let [mut first, mut second] = [1, 2].map(|lease| expect(&mut callers.leases, LeaseId(lease)));
+    let mut blocks = expect(&mut callers.reads, ReadId(5));
+    for answer in [Delivery::Refused(LeaseId(2), Refusal::Gone), grant(1), read(5)] {
+        assert!(callers.answer(answer).is_none(), "nothing to take back");
+    }
+    assert_eq!(first.try_recv().unwrap().unwrap().lease, LeaseId(1));
+    assert_eq!(second.try_recv().unwrap().unwrap_err(), Refusal::Gone);
+    assert!(blocks.try_recv().unwrap().is_empty());
+    assert!(callers.leases.is_empty() && callers.reads.is_empty());
+}
+
+#[test]
+fn a_late_read_is_given_back_and_a_released_lease_is_not_released_again() {
+    let mut callers = Callers::default();
+    assert!(callers.answer(grant(1)).is_none());
+    drop(expect(&mut callers.reads, ReadId(3)));
+    assert!(matches!(callers.answer(read(3)), Some(In::ReadDone(ReadId(3)))));
+}
+
+#[tokio::test]
+async fn what_a_tier_holds_arrives_before_any_request_and_its_other_events_in_order() {
+    let events = [
         DiskEvent::Found(Vec::new()),
         DiskEvent::Written { op: OpId(1), durable: true },
         DiskEvent::Read { op: OpId(2), result: DiskRead::Corrupt },
         DiskEvent::Quarantined { reason: "EIO".into() },
-    ]
-}
-
-#[tokio::test]
-async fn what_the_tier_tells_reaches_the_store_in_order_until_the_tier_is_gone() {
-    let (told, mut heard) = mpsc::unbounded_channel();
-    let store = Arc::new(Store::default());
-    let (first, rest) = (events().remove(0), events().split_off(1));
-    told.send(first.clone()).unwrap();
-    pass_on_all(&*store, StorageId(1), &mut heard);
-    assert_eq!(*store.0.lock().unwrap(), [first]);
-    let shell = tokio::spawn(run(store.clone(), StorageId(1), heard));
-    rest.into_iter().for_each(|event| told.send(event).unwrap());
-    drop(told);
-    shell.await.unwrap();
-    assert_eq!(*store.0.lock().unwrap(), events());
+    ];
+    let ((actor, mut messages), (tier, told)) = (recorder().await, mpsc::unbounded_channel());
+    let block_manager = BlockManagerRef(actor);
+    tier.send(events[0].clone()).unwrap();
+    block_manager.follow_disk(StorageId(1), told);
+    block_manager.release(LeaseId(1));
+    events[1..].iter().for_each(|event| tier.send(event.clone()).unwrap());
+    let mut expected = events.map(Some).to_vec();
+    expected.insert(1, None);
+    for event in expected {
+        match messages.recv().await.unwrap() {
+            Message::Input(In::Disk(_, found), _) => assert_eq!(Some(found), event),
+            _ => assert_eq!(None, event),
+        }
+    }
 }

@@ -1,6 +1,7 @@
 use super::*;
 use protocol::time::Span;
-use std::sync::Mutex;
+use ractor::{Actor, ActorProcessingErr};
+use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
 /// Asks to be woken at given times; notes when that happens.
@@ -14,7 +15,6 @@ enum Order {
     Wake(Time),
     /// Forget all wishes.
     Forget,
-    Panic,
 }
 
 #[derive(Debug, PartialEq)]
@@ -31,7 +31,6 @@ impl Machine for Sleeper {
         match input {
             Order::Wake(at) => self.wishes.push(at),
             Order::Forget => self.wishes.clear(),
-            Order::Panic => panic!("as ordered"),
         }
         outbox.push(Note::Heard(now));
     }
@@ -49,9 +48,30 @@ impl Machine for Sleeper {
 #[derive(Clone, Default)]
 struct Notes(Arc<Mutex<Vec<Note>>>);
 
-impl Perform<Note> for Notes {
-    fn perform(&self, effects: &mut Vec<Note>) {
-        self.0.lock().unwrap().append(effects);
+type Mail = Message<Order, ()>;
+
+impl Actor for Notes {
+    type Msg = Mail;
+    type State = Driver<Sleeper>;
+    type Arguments = Clock;
+
+    async fn pre_start(
+        &self,
+        _: ActorRef<Mail>,
+        clock: Clock,
+    ) -> Result<Self::State, ActorProcessingErr> {
+        Ok(Driver::new(Sleeper::default(), clock))
+    }
+
+    async fn handle(
+        &self,
+        me: ActorRef<Mail>,
+        mail: Mail,
+        driver: &mut Self::State,
+    ) -> Result<(), ActorProcessingErr> {
+        driver.handle(mail);
+        self.0.lock().unwrap().extend(driver.finish(&me));
+        Ok(())
     }
 }
 
@@ -69,14 +89,13 @@ impl Notes {
     }
 }
 
-async fn start(clock: Clock) -> (ActorRef<Mail<Order>>, Notes) {
+async fn start(clock: Clock) -> (ActorRef<Mail>, Notes) {
     let notes = Notes::default();
-    let parts = Parts { machine: Sleeper::default(), perform: notes.clone(), clock };
-    let (actor, _) = Actor::spawn(None, Shell::<Sleeper, Notes>::new(), parts).await.unwrap();
+    let (actor, _) = Actor::spawn(None, notes.clone(), clock).await.unwrap();
     (actor, notes)
 }
 
-fn order(actor: &ActorRef<Mail<Order>>, order: Order) {
+fn order(actor: &ActorRef<Mail>, order: Order) {
     actor.cast(Mail::Input(order, None)).unwrap();
 }
 
@@ -154,31 +173,4 @@ async fn permits_come_back_when_the_machine_has_handled_the_message() {
     }
     let _all = places.acquire_many(4).await.unwrap();
     assert_eq!(notes.heard(), 100);
-}
-
-#[tokio::test(start_paused = true)]
-async fn questions_are_asked_between_two_inputs() {
-    let (actor, _) = start(Clock::start()).await;
-    order(&actor, Order::Wake(Time(u64::MAX)));
-    let (sender, answer) = tokio::sync::oneshot::channel();
-    let question = move |machine: &dyn std::any::Any| {
-        let wishes = machine.downcast_ref::<Sleeper>().map(|sleeper| sleeper.wishes.len());
-        let _ = sender.send(wishes);
-    };
-    actor.cast(Mail::Ask(Box::new(question))).unwrap();
-    order(&actor, Order::Forget);
-    assert_eq!(answer.await.unwrap(), Some(1));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_machine_that_panics_is_noticed() {
-    let (actor, _) = start(Clock::start()).await;
-    let places = Arc::new(Semaphore::new(1));
-    let quiet = tokio::time::timeout(std::time::Duration::from_secs(60), gone(&actor)).await;
-    assert!(quiet.is_err(), "it lives");
-    let permit = places.clone().try_acquire_owned().unwrap();
-    actor.cast(Mail::Input(Order::Panic, Some(permit))).unwrap();
-    gone(&actor).await;
-    assert!(places.try_acquire().is_ok(), "its messages' places are free");
-    assert!(actor.cast(Mail::Tick).is_err() || actor.get_status() == ractor::ActorStatus::Stopped);
 }

@@ -9,7 +9,7 @@ use protocol::time::Span;
 use protocol::trust::UnixTime;
 use serde::{Deserialize, Serialize};
 use state::DiskOp;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use tiers::{Records, RecordsError};
 use tokio::sync::mpsc;
@@ -75,25 +75,46 @@ pub(crate) fn load(records: &Records, now: UnixTime) -> Result<Vec<Record>, Reco
     Ok(found)
 }
 
-/// Starts the thread that performs operations until `orders` is closed. It is to be joined: a
-/// process that ends while a thread lets go of the database is aborted.
-pub(crate) fn start(
-    records: Arc<Records>,
-    board: &Arc<Dispatcher>,
-    orders: mpsc::Receiver<DiskOp>,
-) -> Result<JoinHandle<()>, CliError> {
-    let board = Arc::downgrade(board);
-    let work = move || run(&records, &board, orders);
-    let thread = std::thread::Builder::new().name("records".into()).spawn(work);
-    thread.map_err(|error| {
-        CliError::new(
-            error,
-            "the system cannot start another thread; check the process and memory limits",
-        )
-    })
+/// The thread that performs the machine's disk operations.
+pub(crate) struct Writer {
+    operations: mpsc::Sender<DiskOp>,
+    dispatcher: Arc<Dispatcher>,
+    thread: JoinHandle<()>,
 }
 
-fn run(records: &Records, board: &Weak<Dispatcher>, mut orders: mpsc::Receiver<DiskOp>) {
+impl Writer {
+    pub(crate) fn start(
+        records: Arc<Records>,
+        dispatcher: Arc<Dispatcher>,
+    ) -> Result<Self, CliError> {
+        let ((operations, orders), answers) =
+            (mpsc::channel(state::config::DISK_OPS_MAX), dispatcher.clone());
+        let thread = std::thread::Builder::new().name("records".into());
+        let thread = thread.spawn(move || run(&records, &answers, orders)).map_err(|error| {
+            let help =
+                "the system cannot start another thread; check the process and memory limits";
+            CliError::new(error, help)
+        })?;
+        Ok(Self { operations, dispatcher, thread })
+    }
+
+    /// The machine never has more operations under way than the channel holds. If it had, it would hear that
+    /// nothing was written.
+    pub(super) fn submit(&self, op: DiskOp) {
+        let (DiskOp::Write { write, .. } | DiskOp::Erase { write, .. }) = op;
+        if self.operations.try_send(op).is_err() {
+            self.dispatcher.send(Input::State(state::In::Written { write, durable: false }));
+        }
+    }
+
+    /// Blocks until all is written. A process that ends while a thread closes the database is aborted.
+    pub(super) fn finish(self) {
+        drop(self.operations);
+        let _ = self.thread.join();
+    }
+}
+
+fn run(records: &Records, dispatcher: &Dispatcher, mut orders: mpsc::Receiver<DiskOp>) {
     while let Some(first) = orders.blocking_recv() {
         let (mut changes, mut done, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut refused = Vec::new();
@@ -120,10 +141,9 @@ fn run(records: &Records, board: &Weak<Dispatcher>, mut orders: mpsc::Receiver<D
         if let Err(error) = &result {
             tracing::error!(%error, "replicated records could not be written; the write will be retried");
         }
-        let Some(board) = board.upgrade() else { return };
         let done = done.into_iter().map(|write| (write, result.is_ok()));
         for (write, durable) in done.chain(refused.into_iter().map(|write| (write, false))) {
-            board.send(Input::State(state::In::Written { write, durable }));
+            dispatcher.send(Input::State(state::In::Written { write, durable }));
         }
     }
 }

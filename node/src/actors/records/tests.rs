@@ -1,52 +1,22 @@
 use super::*;
-use crate::actors::dispatch::Machines;
-use crate::actors::machine::{Mail, Parts, Shell, Wired};
-use crate::actors::records::disk;
+use crate::actors::dispatch::Mailboxes;
+use crate::actors::recorder::recorder;
 use crate::clock::Clock;
 use crate::cluster::network::Command;
 use protocol::event::{MemberState, MemberView};
 use protocol::id::{Incarnation, NodeId};
-use protocol::machine::Machine;
-use protocol::time::Time;
-use ractor::{Actor, ActorRef};
 use std::path::Path;
 use std::time::Duration;
 use tiers::Records;
 use tokio::sync::mpsc;
-use wiring::Effect;
+use wiring::Input;
 
-/// A machine that nobody asks anything here.
-struct Idle<In>(std::marker::PhantomData<fn() -> In>);
-
-impl<In> Machine for Idle<In> {
-    type In = In;
-    type Out = ();
-    fn handle(&mut self, _: Time, _: In, _: &mut Vec<()>) {}
-    fn tick(&mut self, _: Time, _: &mut Vec<()>) {}
-    fn deadline(&self) -> Option<Time> {
-        None
-    }
-}
-
-struct Nothing;
-
-impl crate::actors::machine::Perform<()> for Nothing {
-    fn perform(&self, _: &mut Vec<()>) {}
-}
-
-async fn idle<In: Send + 'static>() -> ActorRef<Mail<In>> {
-    let machine = Idle(std::marker::PhantomData);
-    let parts = Parts { machine, perform: Nothing, clock: Clock::start() };
-    Actor::spawn(None, Shell::<Idle<In>, Nothing>::new(), parts).await.unwrap().0
-}
-
-/// The parts of a node that keep records: the machine's shell, its thread, its disk.
+/// The parts of a node that keep records.
 struct Part {
-    handle: StateHandle,
-    board: Arc<Dispatcher>,
-    rim: Option<mpsc::Receiver<Command>>,
+    handle: RecordsRef,
+    dispatcher: Arc<Dispatcher>,
+    network: Option<mpsc::Receiver<Command>>,
     records: Arc<Records>,
-    writer: std::thread::JoinHandle<()>,
 }
 
 /// Opens a folder once a thread of before has let go of it.
@@ -64,40 +34,33 @@ async fn open(dir: &Path) -> Records {
 }
 
 async fn part(n: u8, dir: &Path) -> Part {
-    let records = Arc::new(open(dir).await);
-    let (rim_sender, rim) = mpsc::channel(4096);
-    let board = Arc::new(Dispatcher::new(
-        Arc::default(),
-        rim_sender,
-        mpsc::unbounded_channel().0,
-        mpsc::unbounded_channel().0,
-    ));
-    let clock = Clock::start();
-    let life = Incarnation { counter: 1, nonce: u64::from(n) << 40 };
+    let (records, clock) = (Arc::new(open(dir).await), Clock::start());
+    let (commands, network) = mpsc::channel(4096);
+    let dispatcher = Arc::new(Dispatcher::new(commands));
+    let incarnation = Incarnation { counter: 1, nonce: u64::from(n) << 40 };
     let kept = disk::load(&records, Clock::unix()).unwrap();
-    let config = state::Config::new(NodeId([n; 32]), life);
-    let machine = state::State::new(config, clock.now(), kept);
-    let shell = Shell::<state::State, Wired<fn(state::Out) -> Effect>>::new();
-    let parts = Parts {
-        machine,
-        perform: Wired { board: board.clone(), effect: Effect::State as fn(state::Out) -> Effect },
-        clock,
-    };
-    let (actor, _) = Actor::spawn(None, shell, parts).await.unwrap();
-    let (sender, orders) = mpsc::channel(state::config::DISK_OPS_MAX);
-    board.connect_records(sender);
-    let writer = disk::start(records.clone(), &board, orders).unwrap();
-    let machines =
-        Machines { gossip: idle().await, router: idle().await, store: idle().await, state: actor };
-    board.connect(machines);
-    Part { handle: StateHandle::new(board.clone()), board, rim: Some(rim), records, writer }
+    let machine =
+        state::State::new(state::Config::new(NodeId([n; 32]), incarnation), clock.now(), kept);
+    let writer = disk::Writer::start(records.clone(), dispatcher.clone()).unwrap();
+    let state = State::new(Driver::new(machine, clock), writer, dispatcher.clone());
+    let (actor, _) = Actor::spawn(None, super::Records, state).await.unwrap();
+    dispatcher.connect(Mailboxes {
+        frontend: recorder().await.0,
+        router_shard: recorder().await.0,
+        block_manager: recorder().await.0,
+        transfer_agent: recorder().await.0,
+        gossip: recorder().await.0,
+        records: actor.clone(),
+    });
+    Part { handle: RecordsRef::new(actor), dispatcher, network: Some(network), records }
 }
 
 /// Carries the frames between parts, encoded as on the wire, and makes them members.
 fn join(parts: &mut [Part]) {
-    let boards: Vec<Arc<Dispatcher>> = parts.iter().map(|part| part.board.clone()).collect();
+    let dispatchers: Vec<Arc<Dispatcher>> =
+        parts.iter().map(|part| part.dispatcher.clone()).collect();
     for (me, part) in (1u8..).zip(parts) {
-        for other in (1..=boards.len() as u8).filter(|other| *other != me) {
+        for other in (1..=dispatchers.len() as u8).filter(|other| *other != me) {
             let view = MemberView {
                 node: NodeId([other; 32]),
                 incarnation: Incarnation { counter: 1, nonce: 0 },
@@ -109,26 +72,22 @@ fn join(parts: &mut [Part]) {
                 owed_bytes: 0,
                 blocks: [0; 3],
             };
-            part.board.send(Input::State(In::Member(Box::new(view))));
+            part.dispatcher.send(Input::State(In::Member(Box::new(view))));
         }
-        let (boards, mut rim) = (boards.clone(), part.rim.take().unwrap());
+        let (dispatchers, mut network) = (dispatchers.clone(), part.network.take().unwrap());
         tokio::spawn(async move {
-            while let Some(command) = rim.recv().await {
+            while let Some(command) = network.recv().await {
                 let Command::Direct(to, frame) = command else { continue };
                 let bytes = protocol::wire::encode(&*frame).unwrap();
                 let frame = protocol::wire::decode(&bytes).unwrap();
-                boards[usize::from(to.0[0]) - 1].send(wiring::hear(NodeId([me; 32]), frame));
+                dispatchers[usize::from(to.0[0]) - 1].send(wiring::hear(NodeId([me; 32]), frame));
             }
         });
     }
 }
 
-fn stop(part: Part) {
-    if let Some(machines) = part.board.machines() {
-        machines.state.stop(None);
-    }
-    part.board.disconnect_records();
-    part.writer.join().unwrap();
+async fn stop(part: Part) {
+    part.handle.actor.stop_and_wait(None, None).await.unwrap();
 }
 
 const KIND: RecordKind = RecordKind::Response;
@@ -165,7 +124,7 @@ async fn three_nodes_keep_each_others_records_on_disk() {
     let now = Clock::unix();
     let held: usize = parts.iter().map(|part| disk::load(&part.records, now).unwrap().len()).sum();
     assert!(held >= 24, "{held}");
-    parts.into_iter().for_each(stop);
+    futures::future::join_all(parts.into_iter().map(stop)).await;
 }
 
 #[tokio::test]
@@ -180,10 +139,10 @@ async fn a_node_alone_finds_its_records_after_a_restart() {
         assert_eq!(kept, Ok(Kept::Safe));
         assert_eq!(part.handle.put(KIND, key(2), vec![2], HOUR).await, Ok(Kept::Safe));
         assert_eq!(part.handle.delete(KIND, key(2)).await, Ok(true));
-        stop(part);
+        stop(part).await;
     }
     let part = part(2, dir.path()).await;
     assert_eq!(part.handle.get(KIND, key(1)).await, Ok(Some(vec![7; VALUE_MAX])));
     assert_eq!(part.handle.get(KIND, key(2)).await, Ok(None));
-    stop(part);
+    stop(part).await;
 }

@@ -1,88 +1,70 @@
-//! What this node does for other nodes: admits joiners, serves prompts placed here, lends blocks.
+//! What this node does for other nodes: admits joiners, serves prompts placed here, lends blocks, answers calls.
 
+use crate::actors::block_manager::BlockManagerRef;
+use crate::actors::messages::BlockCall;
 use crate::clock::Clock;
-use crate::cluster::duplicate;
-use crate::node::Node;
-use crate::requests::attempt::Running;
+use crate::cluster::admission::Admissions;
+use crate::cluster::duplicate::Duplicates;
+use crate::requests::attempt::Local;
+use crate::requests::entry::Requests;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use protocol::block::StorageId;
 use protocol::card::BlobDigest;
-use protocol::hash::HASH_VERSION;
 use protocol::id::NodeId;
 use protocol::kv::{Call, Reply};
 use protocol::op::ReadId;
 use protocol::time::Span;
-use protocol::trust::{JoinRole, JoinToken, LABEL_ISSUER, MemberCert};
 use protocol::wire::blocks::BlocksRequest;
-use protocol::wire::handshake::{VERSION, VERSION_MIN};
-use protocol::wire::join::{Admission, Credentials, JoinAnswer, JoinRefusal, JoinRequest};
+use protocol::wire::join::{Credentials, JoinAnswer, JoinRefusal, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::mpsc;
 use transfer::ReadBlock;
 use wiring::Input;
 
-/// The node as its transfer agent sees it.
-pub(crate) struct NodeHost {
-    node: OnceLock<Weak<Node>>,
-    reads: AtomicU64,
-    /// One admission at a time, so that the uses of a token are counted right.
-    admitting: Mutex<()>,
+/// The parts that answer peers.
+pub(crate) struct Services {
+    pub(crate) admissions: Admissions,
+    pub(crate) duplicates: Duplicates,
+    pub(crate) requests: Arc<Requests>,
+    /// The DRAM pool of each storage namespace.
+    pub(crate) dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
 }
 
-impl NodeHost {
-    /// A host that answers nobody until [`Self::speak_for`] is called.
-    pub(crate) fn new() -> Self {
-        Self { node: OnceLock::new(), reads: AtomicU64::new(0), admitting: Mutex::new(()) }
+/// The cluster ports are bound before the other parts exist. Until [`Self::open`], nobody is served.
+#[derive(Default)]
+pub(crate) struct Host {
+    services: OnceLock<Weak<Services>>,
+    reads: AtomicU64,
+}
+
+impl Host {
+    pub(crate) fn open(&self, services: &Arc<Services>) {
+        let _ = self.services.set(Arc::downgrade(services));
     }
 
-    /// Speaks for `node` as long as it lives.
-    pub(crate) fn speak_for(&self, node: &Arc<Node>) {
-        let _ = self.node.set(Arc::downgrade(node));
-    }
-
-    fn node(&self) -> Option<Arc<Node>> {
-        self.node.get()?.upgrade()
+    fn services(&self) -> Option<Arc<Services>> {
+        self.services.get()?.upgrade()
     }
 }
 
 /// Ends a peer's read when dropped.
-struct ReadLease {
-    node: Arc<Node>,
-    read: ReadId,
-}
-
-/// Counts bytes lent to a peer while it reads them.
-struct Owed {
-    lease: Arc<ReadLease>,
-    bytes: u64,
-}
-
-impl Owed {
-    fn new(lease: &Arc<ReadLease>, bytes: usize) -> Self {
-        let bytes = bytes as u64;
-        lease.node.owed.fetch_add(bytes, Ordering::Relaxed);
-        Self { lease: lease.clone(), bytes }
-    }
-}
-
-impl Drop for Owed {
-    fn drop(&mut self) {
-        self.lease.node.owed.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
+struct ReadLease(BlockManagerRef, ReadId);
 
 impl Drop for ReadLease {
     fn drop(&mut self) {
-        self.node.board.send(Input::Store(kvstore::In::ReadDone(self.read)));
+        self.0.send(kvstore::In::ReadDone(self.1));
     }
 }
 
-impl transfer::Host for NodeHost {
+impl transfer::Host for Host {
     fn is_member(&self, node: &NodeId) -> bool {
-        self.node().is_some_and(|me| me.roster.is_member(node, Clock::unix()))
+        self.services()
+            .is_some_and(|it| it.requests.local.members.roster.is_member(node, Clock::unix()))
     }
 
     fn join(
@@ -92,33 +74,19 @@ impl transfer::Host for NodeHost {
         peer: SocketAddr,
     ) -> BoxFuture<'_, JoinAnswer> {
         Box::pin(async move {
-            let Some(node) = self.node() else {
-                return JoinAnswer::Refused(JoinRefusal::Busy);
-            };
-            let _one = self.admitting.lock().unwrap_or_else(PoisonError::into_inner);
-            match admit(&node, &request, &exporter) {
-                Ok(admission) => {
-                    tracing::info!(node = %request.node.short(), %peer, "admitted");
-                    JoinAnswer::Admitted(Box::new(admission))
-                }
-                Err(refusal) => {
-                    tracing::warn!(%peer, %refusal, "refused a join");
-                    JoinAnswer::Refused(refusal)
-                }
-            }
+            let answer = self.services().map(|it| it.admissions.answer(&request, &exporter, peer));
+            answer.unwrap_or(JoinAnswer::Refused(JoinRefusal::Busy))
         })
     }
 
     fn rejoin(&self, theirs: Credentials, from: SocketAddr) {
-        let Some(node) = self.node() else { return };
-        if theirs.cert.node == node.id {
-            return duplicate::found(&node, theirs.incarnation, &from.ip().to_string());
+        let Some(services) = self.services() else { return };
+        let Local { members, clock, .. } = &*services.requests.local;
+        if theirs.cert.node == members.id {
+            return services.duplicates.found(theirs.incarnation, &from.ip().to_string());
         }
-        node.rejoins
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(theirs.cert.node, node.clock.now());
-        node.board.send(Input::Gossip(gossip::In::Admitted(theirs.cert)));
+        members.rejoins.lock().insert(theirs.cert.node, clock.now());
+        services.requests.dispatcher.send(Input::Gossip(gossip::In::Admitted(theirs.cert)));
     }
 
     fn serve(
@@ -128,15 +96,8 @@ impl transfer::Host for NodeHost {
         answers: mpsc::Sender<ServeAnswer>,
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some(node) = self.node() else { return };
-            tracing::debug!(request = ?request.prompt.id, "serving a forwarded request");
-            if version < VERSION {
-                return crate::requests::entry::on_behalf(&node, version, request, &answers).await;
-            }
-            match Running::start(&node, request, true) {
-                Ok(running) => running.forward(&answers).await,
-                Err(answer) => drop(answers.send(answer).await),
-            }
+            let Some(requests) = self.services().map(|it| it.requests.clone()) else { return };
+            requests.serve_forwarded(version, request, &answers).await;
         })
     }
 
@@ -146,96 +107,52 @@ impl transfer::Host for NodeHost {
         request: BlocksRequest,
     ) -> BoxFuture<'_, Vec<Option<ReadBlock>>> {
         Box::pin(async move {
-            let Some(node) = self.node() else { return Vec::new() };
-            let pool = request.keys.first().and_then(|key| node.dram.get(&key.storage));
-            let Some(pool) = pool.cloned() else { return Vec::new() };
+            let Some(services) = self.services() else { return Vec::new() };
+            let Local { block_manager, drain, .. } = &*services.requests.local;
+            let pool = request.keys.first().and_then(|key| services.dram.get(&key.storage));
+            let Some(pool) = pool else { return Vec::new() };
             let read = ReadId(self.reads.fetch_add(1, Ordering::Relaxed));
-            let granted = node.board.expect_read(read);
-            node.board.send(Input::Store(kvstore::In::Read {
-                read,
-                reader: from,
-                keys: request.keys,
-                within: Span::millis(u64::from(request.within_ms)),
-            }));
-            let lease = Arc::new(ReadLease { node, read });
-            let blocks = granted.await.unwrap_or_default();
-            blocks
-                .into_iter()
-                .map(|block| {
-                    let (place, digest) = block.place?;
-                    let bytes = pool.reader(place.slot.0, place.generation.0).ok()?;
-                    let owed = Owed::new(&lease, bytes.len());
-                    Some(ReadBlock {
-                        digest,
-                        claims: block.claims,
-                        bytes,
-                        lease: Some(Box::new(owed)),
-                    })
-                })
-                .collect()
+            let within = Span::millis(request.within_ms.into());
+            let input = kvstore::In::Read { read, reader: from, keys: request.keys, within };
+            let granted = block_manager.ask(|reply| BlockCall::Read(read, input, reply));
+            let lease = Arc::new(ReadLease(block_manager.clone(), read));
+            let lend = |block: protocol::op::Readable| {
+                let (place, digest) = block.place?;
+                let bytes = pool.reader(place.slot.0, place.generation.0).ok()?;
+                let held = (drain.lend(bytes.len() as u64), lease.clone());
+                Some(ReadBlock { digest, claims: block.claims, bytes, lease: Some(Box::new(held)) })
+            };
+            granted.await.unwrap_or_default().into_iter().map(lend).collect()
         })
     }
 
     fn call(&self, call: Call) -> BoxFuture<'_, Reply> {
         Box::pin(async move {
-            let Some(node) = self.node() else { return Reply::Failed("it is starting".into()) };
-            node.reply(call).await
+            let Some(services) = self.services() else {
+                return Reply::Failed("it is starting".into());
+            };
+            let Requests { local, orders, purges, usage, .. } = &*services.requests;
+            let reply = match call {
+                Call::Order(order) => orders.to(local.members.id, order).await.map(Reply::Done),
+                Call::Purges(theirs, from) => {
+                    purges.apply(theirs).await.map(|_| Reply::Purges(purges.log.page(from)))
+                }
+                Call::Usage(theirs, wanted) => {
+                    usage.ledger.merge(theirs);
+                    let rows = wanted.map(|(after, last)| usage.ledger.page(&after, last));
+                    Ok(Reply::Usage(rows.unwrap_or_default()))
+                }
+            };
+            reply.unwrap_or_else(Reply::Failed)
         })
     }
 
     fn read_blob(&self, from: NodeId, digest: BlobDigest) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
-            let node = self.node()?;
+            let catalog = self.services()?.requests.local.catalog.clone();
             tracing::debug!(peer = %from.short(), ?digest, "a peer requested a blob");
             // It may be a file.
-            tokio::task::spawn_blocking(move || node.catalog.blob(&digest)).await.ok()?
+            tokio::task::spawn_blocking(move || catalog.blob(&digest)).await.ok()?
         })
     }
-}
-
-/// Checks a join request and makes the newcomer a member.
-fn admit(
-    node: &Arc<Node>,
-    request: &JoinRequest,
-    exporter: &[u8; 32],
-) -> Result<Admission, JoinRefusal> {
-    if !(VERSION_MIN..=VERSION).contains(&request.version) {
-        return Err(JoinRefusal::Version("version".into()));
-    }
-    if request.hash_version != HASH_VERSION {
-        return Err(JoinRefusal::Version("hash_version".into()));
-    }
-    let membership = node.membership();
-    let issuing = membership.issuing().ok_or(JoinRefusal::NotIssuer)?;
-    if request.token.cluster != membership.cluster() || request.token.issuer != membership.issuer {
-        return Err(JoinRefusal::BadToken);
-    }
-    let token = JoinToken::issue(&issuing, request.token.clone());
-    if !token.accepts(JoinRole::Joiner, exporter, &request.proof) {
-        return Err(JoinRefusal::BadToken);
-    }
-    let now = Clock::unix();
-    if now > request.token.expires {
-        return Err(JoinRefusal::Expired);
-    }
-    if request.node == node.id || node.is_alive(&request.node) {
-        return Err(JoinRefusal::Twin);
-    }
-    node.count_token_use(&request.token)?;
-    let labels = request.token.labels.clone();
-    let as_issuer = labels.iter().any(|label| label == LABEL_ISSUER);
-    let cert = MemberCert::issue(&issuing, membership.cluster(), request.node, labels, now);
-    let mut members: Vec<_> =
-        node.roster.all().into_iter().map(|known| (known.cert, known.contact)).collect();
-    members.retain(|(cert, _)| cert.node != request.node && cert.node != node.id);
-    members.insert(0, (membership.cert.clone(), node.contact()));
-    node.board.send(Input::Gossip(gossip::In::Admitted(cert.clone())));
-    Ok(Admission {
-        proof: token.prove(JoinRole::Member, exporter),
-        cert,
-        swarm_key: membership.swarm_key,
-        salt_root: membership.salt_root,
-        issuing_seed: membership.issuing_seed().filter(|_| as_issuer),
-        members,
-    })
 }

@@ -123,7 +123,7 @@ impl ConnectionHandler for Handler {
                 self.inbound.push(receive(new.protocol).boxed());
             }
             ConnectionEvent::FullyNegotiatedOutbound(new) => {
-                self.outbound = Outbound::Idle(new.protocol)
+                self.outbound = Outbound::Idle(new.protocol);
             }
             ConnectionEvent::DialUpgradeError(_) => self.outbound = Outbound::Refused,
             _ => {}

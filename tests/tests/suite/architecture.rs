@@ -1,7 +1,7 @@
-//! The rules of the house: who may depend on whom, how long a file may be.
+//! Which crates and modules may use which, and how long a file may be.
 
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -13,7 +13,8 @@ pub(crate) fn root() -> PathBuf {
 fn table() -> BTreeMap<&'static str, Vec<&'static str>> {
     let all = vec![
         "protocol", "kernels", "model", "kvstore", "gossip", "router", "state", "wiring", "tiers",
-        "transfer", "engine", "frontend", "load", "batch", "sim",
+        "transfer", "engine", "frontend", "load", "batch", "sim", "common", "policy", "lab",
+        "audit", "bucket",
     ];
     BTreeMap::from([
         ("protocol", vec![]),
@@ -33,7 +34,12 @@ fn table() -> BTreeMap<&'static str, Vec<&'static str>> {
         ("transfer", vec!["protocol", "kernels"]),
         ("engine", vec!["protocol", "kernels", "model", "batch"]),
         ("frontend", vec!["protocol", "model"]),
-        ("load", vec!["protocol", "sim"]),
+        ("common", vec!["model"]),
+        ("audit", vec!["protocol", "tiers"]),
+        ("bucket", vec!["protocol", "kernels", "kvstore"]),
+        ("policy", vec!["protocol", "router", "wiring", "engine", "common"]),
+        ("load", vec!["protocol", "sim", "common"]),
+        ("lab", vec!["protocol", "kvstore", "router", "tiers", "sim", "load", "policy", "common"]),
         ("skip", vec![]),
         ("dynamo-node", all.clone()),
         ("e2e", all),
@@ -105,6 +111,78 @@ fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
         } else if path.extension().is_some_and(|e| e == "rs") {
             found.push(path);
         }
+    }
+}
+
+/// The paths in a source text that begin with one of the words in `roots`. `a::{b, c}` gives two.
+fn paths<'a>(text: &'a str, roots: &[&str]) -> Vec<Vec<&'a str>> {
+    let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let is_word = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
+    let (mut found, mut groups) = (Vec::new(), Vec::<Vec<&str>>::new());
+    for token in code.flat_map(|line| line.split_inclusive(|c| !is_word(c))) {
+        let words = token.trim_end_matches(|c| !is_word(c)).split("::").filter(|it| !it.is_empty());
+        let path: Vec<_> = groups.last().into_iter().flatten().copied().chain(words).collect();
+        if token.ends_with("::{") {
+            groups.push(path);
+            continue;
+        }
+        if path.len() > groups.last().map_or(1, Vec::len) && roots.contains(&path[0]) {
+            found.push(path);
+        }
+        if token.ends_with('}') {
+            groups.pop();
+        }
+    }
+    found
+}
+
+/// The modules that are part of an import cycle, or lead to one. `texts` are by module path. A module may use
+/// those that contain it.
+fn cyclic<'a>(texts: &BTreeMap<Vec<&'a str>, &'a str>) -> BTreeSet<String> {
+    let mut uses = BTreeMap::new();
+    for (module, text) in texts {
+        let children = texts.keys().filter_map(|it| it.strip_prefix(&module[..])?.first().copied());
+        let roots: Vec<_> = children.chain(["crate", "super"]).collect();
+        let used = paths(text, &roots).into_iter().filter_map(|path| {
+            let up = path.iter().take_while(|it| **it == "super").count();
+            let path = match path[0] {
+                "crate" => path[1..].to_vec(),
+                _ => [&module[..module.len().saturating_sub(up)], &path[up..]].concat(),
+            };
+            (1..=path.len())
+                .rev()
+                .map(|length| path[..length].to_vec())
+                .find(|it| texts.contains_key(it))
+        });
+        uses.insert(
+            module.clone(),
+            used.filter(|used| !module.starts_with(used)).collect::<Vec<_>>(),
+        );
+    }
+    while let Some((free, _)) =
+        uses.iter().find(|(_, used)| !used.iter().any(|it| uses.contains_key(it)))
+    {
+        uses.remove(&free.clone());
+    }
+    uses.keys().map(|module| module.join("::")).collect()
+}
+
+#[test]
+fn imports_within_the_node_run_one_way() {
+    let (folder, mut files) = (root().join("node/src"), Vec::new());
+    sources(&folder, &mut files);
+    files.retain(|file| !file.ends_with("tests.rs"));
+    let read = |file: &PathBuf| {
+        let name = file.strip_prefix(&folder).unwrap().with_extension("");
+        (name.to_str().unwrap().to_owned(), std::fs::read_to_string(file).unwrap())
+    };
+    let files: Vec<_> = files.iter().map(read).collect();
+    let mut texts =
+        files.iter().map(|(name, text)| (name.split('/').collect(), text.as_str())).collect();
+    assert_eq!(cyclic(&texts), BTreeSet::new());
+    for upward in ["use crate::startup::run;", "use crate::{bind, actors::{frontend::Frontend}};"] {
+        texts.insert(vec!["clock"], upward);
+        assert!(cyclic(&texts).contains("clock"), "{upward}");
     }
 }
 

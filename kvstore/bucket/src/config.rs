@@ -1,23 +1,23 @@
 //! `[bucket]`: the object store, and the client for it.
 
-use common::CliError;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreScheme, RetryConfig};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
+/// `[bucket]`
 #[derive(Deserialize, Debug, Clone)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct BucketConfig {
+pub struct Config {
     /// A URL or a folder; empty is none.
-    pub(crate) url: String,
+    pub url: String,
     /// Objects are deleted so long after they were written.
-    pub(crate) keep_days: u32,
+    pub keep_days: u32,
     /// Settings of the `object_store` crate, over those of the environment.
-    pub(crate) options: BTreeMap<String, String>,
+    pub options: BTreeMap<String, String>,
 }
 
-impl Default for BucketConfig {
+impl Default for Config {
     fn default() -> Self {
         Self { url: String::new(), keep_days: 7, options: BTreeMap::new() }
     }
@@ -36,26 +36,20 @@ fn is_plain_http(endpoint: &str) -> Result<bool, &'static str> {
     }
 }
 
-impl BucketConfig {
-    /// The store and the path in it. Nothing is sent yet.
-    pub(crate) fn open(&self) -> Result<Option<Opened>, CliError> {
-        let help = "give bucket.url as s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or a \
-            folder, and bucket.keep_days as 1 or more; `dynamo-node config` shows the options";
-        let wrong = |error: Box<dyn std::error::Error>| {
-            CliError::usage(format!("[bucket] cannot be used: {error}"), help)
-        };
-        (!self.url.is_empty()).then(|| self.client()).transpose().map_err(wrong)
+impl Config {
+    /// The folder that the URL names, if it is local.
+    pub fn folder(&self) -> Option<&str> {
+        let folder = self.url.strip_prefix("file://").unwrap_or(&self.url);
+        (!folder.is_empty() && !folder.contains("://")).then_some(folder)
     }
 
-    fn client(&self) -> Result<Opened, Box<dyn std::error::Error>> {
+    /// The store and the path in it. Nothing is sent yet.
+    pub(crate) fn client(&self) -> Result<Opened, Box<dyn std::error::Error>> {
         if self.keep_days == 0 {
             return Err("keep_days is 0".into());
         }
-        let folder = self.url.strip_prefix("file://").unwrap_or(&self.url);
-        if !folder.contains("://") {
-            let folder = common::files::expand(folder.as_ref());
-            std::fs::create_dir_all(&folder)
-                .map_err(|error| format!("{}: {error}", folder.display()))?;
+        if let Some(folder) = self.folder() {
+            std::fs::create_dir_all(folder).map_err(|error| format!("{folder}: {error}"))?;
             let store = object_store::local::LocalFileSystem::new_with_prefix(folder)?;
             return Ok((Box::new(store), Path::default()));
         }

@@ -10,9 +10,11 @@ pub(super) const TRIMMED: &str = "audit_trimmed";
 
 /// The last entry of a chain.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
-pub(crate) struct Head {
-    pub(crate) seq: u64,
-    pub(crate) hash: String,
+pub struct Head {
+    /// Its number, from 1.
+    pub seq: u64,
+    /// Its hash.
+    pub hash: String,
 }
 
 #[derive(Deserialize)]
@@ -37,10 +39,10 @@ impl Head {
     }
 
     /// The next line.
-    pub(super) fn append(&mut self, time: &str, event: &str, fields: Value) -> String {
+    pub(super) fn append(&mut self, time: &str, event: &impl Serialize) -> String {
         self.seq += 1;
-        let mut entry = json!({ "seq": self.seq, "time": time, "event": event });
-        if let (Some(entry), Value::Object(fields)) = (entry.as_object_mut(), fields) {
+        let mut entry = json!({ "seq": self.seq, "time": time });
+        if let (Some(entry), Value::Object(fields)) = (entry.as_object_mut(), json!(event)) {
             entry.extend(fields);
         }
         entry["prev"] = self.hash.as_str().into();
@@ -53,7 +55,7 @@ impl Head {
 
 /// Checks lines in order.
 #[derive(Default)]
-pub(crate) struct Check {
+pub struct Check {
     first: Option<u64>,
     /// The log may begin there.
     kept_from: u64,
@@ -61,7 +63,8 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    pub(crate) fn line(&mut self, line: &str) -> Result<(), String> {
+    /// Takes the next line; the error says how it breaks the chain.
+    pub fn line(&mut self, line: &str) -> Result<(), String> {
         let last = self.head.seq;
         let entry = read(line)
             .ok_or_else(|| format!("the entry after number {last} was changed or is damaged"))?;
@@ -77,7 +80,7 @@ impl Check {
     }
 
     /// The first entry's number and the last entry, which must be `head` if that is known.
-    pub(crate) fn end(self, head: Option<&Head>) -> Result<(u64, Head), String> {
+    pub fn end(self, head: Option<&Head>) -> Result<(u64, Head), String> {
         let first = self.first.ok_or("it has no entry")?;
         if first > self.kept_from.max(1) {
             return Err(format!("the entries before number {first} are missing"));
@@ -105,8 +108,9 @@ mod tests {
     fn fuzz_every_change_removal_and_swap_is_found() {
         bolero::check!().with_type::<(String, usize, usize)>().for_each(|(text, line, at)| {
             let mut head = Head::default();
-            let lines: Vec<_> =
-                (0..4).map(|_| head.append("now", "pin", json!({ "of": text }))).collect();
+            let lines: Vec<_> = (0..4)
+                .map(|_| head.append("now", &json!({ "event": "pin", "of": text })))
+                .collect();
             assert_eq!(verify(&lines, &head), Ok((1, head.clone())));
             let (line, [mut changed, mut short, mut swapped]) =
                 (line % 4, [(); 3].map(|()| lines.clone()));
@@ -125,8 +129,9 @@ mod tests {
     #[test]
     fn a_log_may_begin_where_it_says_that_it_was_trimmed() {
         let mut head = Head::default();
-        let mut lines: Vec<_> = (0..4).map(|_| head.append("now", "pin", json!({}))).collect();
-        lines.push(head.append("now", TRIMMED, json!({ "first": 3 })));
+        let mut lines: Vec<_> =
+            (0..4).map(|_| head.append("now", &json!({ "event": "pin" }))).collect();
+        lines.push(head.append("now", &json!({ "event": TRIMMED, "first": 3 })));
         assert_eq!(verify(&lines[2..], &head).map(|(first, _)| first), Ok(3));
         assert!(verify(&lines[3..], &head).is_err());
     }

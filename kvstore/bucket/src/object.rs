@@ -17,7 +17,7 @@ pub(super) struct Head {
     pub(super) block: DiskBlock,
     /// When the spans of its claims were measured, in Unix seconds.
     pub(super) unix: u64,
-    /// See [`crate::blocks::purges::Purges::mark`].
+    /// See [`crate::Cluster::purge_mark`].
     pub(super) mark: u128,
 }
 

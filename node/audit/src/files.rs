@@ -2,25 +2,36 @@
 //! entry's number and hash are also kept among the node's records, so that a shortened log shows.
 
 use super::chain::{Head, TRIMMED};
-use crate::clock::Clock;
-use crate::startup::{get, put};
-use serde_json::{Value, json};
+use protocol::wire;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tiers::Records;
 
 /// A file beyond this size gets no more entries.
 const FILE_BYTES: u64 = 4 << 20;
 
+/// One file of the log.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Page {
+    /// The numbers of all files, in order.
+    pub files: Vec<u64>,
+    /// The last entry of the log.
+    pub head: Head,
+    /// This file's entries.
+    pub lines: Vec<String>,
+}
+
 pub(super) struct Log {
     dir: PathBuf,
     records: Arc<Records>,
     keep: Duration,
-    pub(super) head: Head,
+    head: Head,
     /// The file that is written and its length, and the lines that are not in it yet.
     file: (u64, u64),
     unwritten: String,
@@ -29,7 +40,8 @@ pub(super) struct Log {
 impl Log {
     pub(super) fn open(dir: PathBuf, records: Arc<Records>, keep: Duration) -> io::Result<Self> {
         std::fs::create_dir_all(&dir)?;
-        let head: Head = get(&records, "audit", b"head").ok().flatten().unwrap_or_default();
+        let head = records.get("audit", b"head").ok().flatten();
+        let head: Head = head.and_then(|bytes| wire::decode(&bytes).ok()).unwrap_or_default();
         let mut log =
             Self { dir, records, keep, file: (head.seq + 1, 0), head, unwritten: String::new() };
         if let Some(last) = log.files()?.pop() {
@@ -62,11 +74,11 @@ impl Log {
         self.unwritten.len() as u64 > 4 * FILE_BYTES
     }
 
-    pub(super) fn append(&mut self, unix_ms: u64, event: &str, fields: Value) {
+    pub(super) fn append(&mut self, at: SystemTime, event: &impl Serialize) {
         if self.unwritten.is_empty() && self.file.1 > FILE_BYTES {
             self.file = (self.head.seq + 1, 0);
         }
-        self.unwritten += &self.head.append(&super::time(unix_ms), event, fields);
+        self.unwritten += &self.head.append(&super::time_of(at), event);
     }
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
@@ -85,8 +97,8 @@ impl Log {
         }
         self.file.1 = file.metadata()?.len();
         self.unwritten.clear();
-        put(&self.records, "audit", b"head", &self.head)
-            .map_err(|fault| io::Error::other(fault.message().to_owned()))
+        let head = wire::encode(&self.head).map_err(io::Error::other)?;
+        self.records.put("audit", b"head", &head).map_err(io::Error::other)
     }
 
     /// Deletes the files whose last entry is older than the log is kept, after saying so in the log.
@@ -99,20 +111,20 @@ impl Log {
             .take_while(|pair| age(pair[0]).is_some_and(|age| age > self.keep))
             .count();
         if old > 0 {
-            self.append(Clock::unix_ms(), TRIMMED, json!({ "first": files[old] }));
+            self.append(SystemTime::now(), &json!({ "event": TRIMMED, "first": files[old] }));
             self.sync()?;
         }
         files[..old].iter().try_for_each(|first| std::fs::remove_file(self.path(*first)))
     }
 
     /// The lines of one file, the last by default, with the names of all.
-    pub(super) fn page(&self, file: Option<u64>) -> io::Result<Value> {
+    pub(super) fn page(&self, file: Option<u64>) -> io::Result<Page> {
         let files = self.files()?;
         let bytes = file
             .or(files.last().copied())
             .map(|first| std::fs::read(self.path(first)))
             .transpose()?;
         let text = String::from_utf8_lossy(bytes.as_deref().unwrap_or_default());
-        Ok(json!({ "files": files, "head": self.head, "lines": text.lines().collect::<Vec<_>>() }))
+        Ok(Page { files, head: self.head.clone(), lines: text.lines().map(String::from).collect() })
     }
 }

@@ -1,0 +1,95 @@
+//! The messages of the actors.
+
+use crate::actors::machine::Message;
+use axum::Router;
+use protocol::event::{Contact, MemberState, MemberView};
+use protocol::id::{Incarnation, NodeId};
+use protocol::kv::{Blocks, Done, Order};
+use protocol::op::{FetchOp, Grant, LeaseId, OpId, ReadId, Readable};
+use protocol::prompt::Refusal;
+use protocol::trust::MemberCert;
+use std::convert::Infallible;
+use std::sync::Arc;
+use tiers::nvme::NvmeTier;
+use tokio::sync::oneshot::Sender as Reply;
+
+pub(crate) type GossipMessage = Message<gossip::In, Infallible>;
+pub(crate) type RouterMessage = Message<router::In, Infallible>;
+pub(crate) type BlockMessage = Message<kvstore::In, BlockCall>;
+pub(crate) type RecordsMessage = Message<state::In, RecordsCall>;
+
+pub(crate) enum FrontendMessage {
+    /// Begin to accept connections.
+    Serve(Routes),
+    /// Begin or cancel a drain. The reply is false if the node is stopping, which cannot be cancelled.
+    SetDraining(bool, Reply<bool>),
+    /// Drain and stop. The others keep looking for this node unless it leaves for good.
+    Leave { for_good: bool },
+    /// Wait for no more requests.
+    Hurry,
+    /// Other owners have all replicated records.
+    HandedOver,
+    /// The drain's deadline may have come.
+    Tick,
+}
+
+/// What the listeners serve.
+pub(crate) struct Routes {
+    pub(crate) cluster: Arc<dyn frontend::Cluster>,
+    pub(crate) admin: Router,
+    /// `/metrics` for everybody, and for admins only.
+    pub(crate) metrics: [Router; 2],
+}
+
+pub(crate) enum BlockCall {
+    Lease(Box<kvstore::Prepare>, Reply<Result<Grant, Refusal>>),
+    /// Give up a lease that no engine has, granted or not.
+    Release(LeaseId),
+    /// A peer's [`kvstore::In::Read`] with this id.
+    Read(ReadId, kvstore::In, Reply<Vec<Readable>>),
+    Order(Order, Reply<Done>),
+    /// Apply purges; the node then knows so many.
+    Purge(Vec<Blocks>, u64, Reply<Done>),
+    Stats(Reply<Vec<kvstore::Stats>>),
+    Disks(Reply<Vec<Arc<NvmeTier>>>),
+}
+
+pub(crate) enum TransferMessage {
+    Fetch(FetchOp),
+    CancelFetch(OpId),
+    Upload(Box<kvstore::Upload>),
+    /// A member's state has changed, or it has restarted.
+    Member {
+        member: NodeId,
+        state: MemberState,
+        restarted: bool,
+    },
+    /// This node has a new certificate.
+    Renewed,
+    /// Tell the router what the paths to peers measure.
+    ReportPaths,
+}
+
+pub(crate) enum RecordsCall {
+    /// A read or a write: the input, given the number of its call.
+    Record(Box<dyn FnOnce(u64) -> state::In + Send>, Reply<state::Answer>),
+    Stats(Reply<(state::Stats, state::Counters)>),
+}
+
+/// What gossip has learnt about membership. The number of members bounds how many of these wait.
+pub(crate) enum MembershipEvent {
+    /// A member is allowed in.
+    Allow(Box<MemberCert>),
+    /// A node is no member any more.
+    Disallow(NodeId),
+    /// A member's state, address or load.
+    Member(Box<MemberView>),
+    /// Another process runs under this identity, at that address.
+    Twin(Incarnation, Contact),
+    /// This node's renewed certificate.
+    Renewed(Box<MemberCert>),
+    /// The site's level rose.
+    Level(u16),
+    /// Others have seen this node with this boot counter, which it has not reached.
+    JumpPast(u64),
+}

@@ -1,0 +1,392 @@
+//! The JSON of the admin routes. Clients also read it from older nodes, so fields may be missing.
+
+use protocol::block::Tier;
+use protocol::id::{NodeId, SessionId, TenantId};
+use protocol::kv::{Blocks, Tombstone};
+use protocol::plan::Role;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+pub(crate) fn tier_name(tier: Tier) -> &'static str {
+    match tier {
+        Tier::Engine(_) => "gpu",
+        Tier::Dram => "dram",
+        Tier::Nvme => "nvme",
+    }
+}
+
+/// The names of [`protocol::block::BlockClass`], in order.
+pub(crate) const CLASSES: [&str; 5] = ["system", "tools", "context", "reasoning", "output"];
+
+/// Declares responses: structs whose fields are all visible and have defaults.
+macro_rules! responses {
+    ($($(#[$about:meta])* struct $name:ident { $($(#[$attribute:meta])* $field:ident: $kind:ty,)* })*) => {$(
+        $(#[$about])*
+        #[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
+        #[serde(default)]
+        pub(crate) struct $name { $($(#[$attribute])* pub(crate) $field: $kind,)* }
+    )*};
+}
+
+responses! {
+    struct Status {
+        cluster: String,
+        #[serde(rename = "self")]
+        id: String,
+        alone: bool,
+        warnings: Vec<String>,
+        wire: Option<Wire>,
+        nodes: Vec<Member>,
+        engines: Vec<Engine>,
+        drain: Option<Remaining>,
+        nvme: Option<Nvme>,
+        bucket: Option<Bucket>,
+        records: Option<Records>,
+        index: Index,
+        jobs: Vec<Job>,
+    }
+
+    struct Wire {
+        version: u16,
+        min: u16,
+        level: u16,
+    }
+
+    struct Member {
+        id: String,
+        state: String,
+        http: String,
+        address: Option<String>,
+        wire: Option<u16>,
+        site: String,
+        labels: Vec<String>,
+        taints: Vec<String>,
+        incarnation: u64,
+        path: Option<Path>,
+        engines: Vec<MemberEngine>,
+        blocks: BlockCounts,
+    }
+
+    /// How a member is reached from here.
+    struct Path {
+        /// `quic`, or `tls-tcp` where UDP does not get through.
+        via: Option<String>,
+        rtt_ms: Option<f64>,
+        bandwidth_mb_s: Option<f64>,
+        failures: u64,
+        corrupt: u64,
+        quarantined_ms: Option<u64>,
+    }
+
+    struct MemberEngine {
+        name: String,
+        role: Role,
+        model: String,
+        load: Load,
+    }
+
+    struct Load {
+        running: u32,
+        waiting: u32,
+        seats: u32,
+        prefill_tokens: u32,
+        active_blocks: u32,
+        total_blocks: u32,
+        /// These two are the member's own figures, and `null` if they are not finite.
+        prefill_tokens_s: Option<f32>,
+        decode_ms: Option<f32>,
+    }
+
+    struct BlockCounts {
+        gpu: u64,
+        dram: u64,
+        nvme: u64,
+    }
+
+    /// An engine of the node that was asked.
+    struct Engine {
+        /// What its kind adds.
+        #[serde(flatten)]
+        details: Map<String, Value>,
+        warnings: Vec<String>,
+        name: String,
+        state: String,
+        deaths: u64,
+        last_failure: Option<String>,
+    }
+
+    /// The requests that a draining node waits for.
+    struct Remaining {
+        running: u64,
+        relaying: u64,
+    }
+
+    struct Nvme {
+        state: String,
+        reason: Option<String>,
+        io: String,
+        slots: u32,
+        blocks: u32,
+        bytes: u64,
+        limit_bytes: u64,
+        index_bytes: u64,
+        quarantines: u64,
+    }
+
+    struct Bucket {
+        folder: String,
+        failure: Option<String>,
+        latency_ms: f64,
+        blocks: BTreeMap<String, u64>,
+    }
+
+    struct Records {
+        #[serde(flatten)]
+        all: RecordCounts,
+        kinds: BTreeMap<String, RecordCounts>,
+    }
+
+    struct RecordCounts {
+        records: u64,
+        deletions: u64,
+        bytes: u64,
+    }
+
+    struct Index {
+        entries: u64,
+        bytes: u64,
+        lag_ms: u64,
+    }
+
+    /// A background job.
+    struct Job {
+        name: String,
+        restarts: u32,
+    }
+
+    struct Ticket {
+        ticket: String,
+    }
+
+    struct Token {
+        token: String,
+    }
+
+    /// A member that gave no answer.
+    struct Pending {
+        node: String,
+        reason: String,
+    }
+
+    /// The blocks that an order was about.
+    struct Selection {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tenant: Option<TenantId>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        session: Option<SessionId>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        prefix: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        producer: Option<String>,
+    }
+
+    struct BlockList {
+        rows: Vec<BlockRow>,
+        blocks_left_out: u64,
+        pending: Vec<Pending>,
+    }
+
+    struct BlockRow {
+        node: String,
+        tier: String,
+        tenant: Option<String>,
+        session: Option<String>,
+        class: String,
+        blocks: u32,
+        tokens: u32,
+        prefix: String,
+        priority: Option<i32>,
+        pinned: u32,
+        pin_s: Option<u64>,
+        ends_s: Option<u64>,
+    }
+
+    /// The result of `pin` or `unpin`.
+    struct Pinned {
+        of: Selection,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ttl_s: Option<u64>,
+        blocks: u64,
+        over_budget: u64,
+        pending: Vec<Pending>,
+    }
+
+    struct Purge {
+        id: String,
+        of: Selection,
+        ordered: String,
+        by: String,
+    }
+
+    /// The optional fields are only in the answer to the order itself.
+    struct Receipt {
+        #[serde(flatten)]
+        purge: Purge,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        blocks_here: Option<u64>,
+        confirmed: Vec<String>,
+        pending: Vec<Pending>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        guest_engines: Option<Vec<String>>,
+    }
+
+    struct Receipts {
+        purges: Vec<Receipt>,
+    }
+
+    struct RetentionReport {
+        tenants: Vec<TenantRetention>,
+        nodes: usize,
+        pending: Vec<Pending>,
+        /// Nodes with an engine that keeps a cache of its own, which no purge and no `max_age` reaches.
+        guest_engines: Vec<String>,
+    }
+
+    struct TenantRetention {
+        tenant: String,
+        max_age_s: u64,
+        blocks: u64,
+        last_ends_s: Option<u64>,
+        violations: u64,
+    }
+
+    struct UsageReport {
+        usage: Vec<UsageRow>,
+        pending: Vec<Pending>,
+    }
+
+    struct UsageRow {
+        day: String,
+        tenant: String,
+        key: String,
+        requests: u64,
+        prompt_tokens: u64,
+        cached_tokens: u64,
+        computed_tokens: u64,
+        generated_tokens: u64,
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TokenRequest {
+    pub(crate) hours: u64,
+    pub(crate) uses: u32,
+    pub(crate) issuer: bool,
+}
+
+/// Which blocks.
+#[derive(clap::Args, Serialize, Deserialize, Debug)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Which {
+    /// All blocks of this tenant, or the tenant of --session or --prefix. Without API keys it is `local`.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tenant: Option<String>,
+    /// The blocks of this session and its sub-agents.
+    #[arg(long, value_name = "ID")]
+    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    pub(crate) session: Option<String>,
+    /// A prefix hash, as `blocks show` prints them.
+    #[arg(long, value_name = "HASH")]
+    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    pub(crate) prefix: Option<String>,
+    /// The blocks that this node computed.
+    #[arg(long, value_name = "NODE_ID")]
+    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    pub(crate) producer: Option<String>,
+    #[arg(skip)]
+    pub(crate) ttl_s: Option<u64>,
+}
+
+/// Refuses `null`. Beside a tenant, a script's unset variable would mean all of that tenant's blocks.
+fn given<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    String::deserialize(from).map(Some)
+}
+
+impl Pending {
+    pub(crate) fn of<'a, T: 'a>(
+        answers: impl IntoIterator<Item = &'a (NodeId, Result<T, String>)>,
+    ) -> Vec<Self> {
+        let failed =
+            answers.into_iter().filter_map(|(node, answer)| Some((node, answer.as_ref().err()?)));
+        failed.map(|(node, why)| Self { node: node.to_string(), reason: why.clone() }).collect()
+    }
+}
+
+impl From<&Blocks> for Selection {
+    fn from(blocks: &Blocks) -> Self {
+        let of = |tenant: &TenantId| Self { tenant: Some(tenant.clone()), ..Self::default() };
+        match blocks {
+            Blocks::Tenant(tenant) => of(tenant),
+            Blocks::Session(tenant, session) => {
+                Self { session: Some(session.clone()), ..of(tenant) }
+            }
+            Blocks::Prefix(tenant, prefix) => {
+                Self { prefix: Some(prefix.to_string()), ..of(tenant) }
+            }
+            Blocks::Producer(node) => Self { producer: Some(node.to_string()), ..Self::default() },
+        }
+    }
+}
+
+impl From<&Tombstone> for Purge {
+    fn from(it: &Tombstone) -> Self {
+        let ordered = audit::time(it.unix.saturating_mul(1000));
+        Self {
+            id: format!("{:032x}", it.id),
+            of: (&it.blocks).into(),
+            ordered,
+            by: it.by.to_string(),
+        }
+    }
+}
+
+impl UsageReport {
+    pub(crate) const COLUMNS: [&str; 8] = [
+        "day",
+        "tenant",
+        "key",
+        "requests",
+        "prompt_tokens",
+        "cached_tokens",
+        "computed_tokens",
+        "generated_tokens",
+    ];
+
+    pub(crate) fn rows(&self) -> impl Iterator<Item = Vec<String>> {
+        self.usage.iter().map(|it| {
+            let counts = [
+                it.requests,
+                it.prompt_tokens,
+                it.cached_tokens,
+                it.computed_tokens,
+                it.generated_tokens,
+            ];
+            [&it.day, &it.tenant, &it.key]
+                .into_iter()
+                .cloned()
+                .chain(counts.map(|count| count.to_string()))
+                .collect()
+        })
+    }
+
+    /// Names of tenants and keys need no quotes. A spreadsheet would take a leading `-` for a formula.
+    pub(crate) fn csv(&self) -> String {
+        let plain = |cell: String| {
+            if cell.starts_with(['-', '=', '+', '@']) { format!("'{cell}") } else { cell }
+        };
+        let rows = self.rows().map(|row| row.into_iter().map(plain).collect::<Vec<_>>().join(","));
+        [Self::COLUMNS.join(",")].into_iter().chain(rows).collect::<Vec<_>>().join("\n")
+    }
+}

@@ -1,0 +1,124 @@
+//! `dynamo-node status`
+
+use crate::admin::types::{Member, MemberEngine, Status, Wire};
+use crate::cli::client::{StatusArgs, call, cell, show};
+use common::CliError;
+use common::print::table;
+
+/// The cluster's nodes, wire versions and warnings.
+fn overview(status: &Status) -> Vec<String> {
+    let row = |node: &Member| {
+        let engine = |MemberEngine { model, load, .. }: &MemberEngine| {
+            format!("{model} ({} running, {} waiting)", load.running, load.waiting)
+        };
+        let engines: Vec<_> = node.engines.iter().map(engine).collect();
+        vec![
+            format!("{:.8}{}", node.id, if node.id == status.id { "*" } else { "" }),
+            node.state.clone(),
+            node.http.clone(),
+            node.incarnation.to_string(),
+            node.blocks.gpu.to_string(),
+            node.blocks.dram.to_string(),
+            node.blocks.nvme.to_string(),
+            cell(node.wire),
+            cell(node.address.as_ref()),
+            if engines.is_empty() { "none".to_owned() } else { engines.join(", ") },
+        ]
+    };
+    let heads =
+        ["node", "state", "http", "boot", "engine", "dram", "nvme", "wire", "address", "engines"];
+    let mut lines = vec![
+        format!("cluster {}", status.cluster),
+        table(&heads, status.nodes.iter().map(row), 3..8),
+        "(* is this node; boot counts starts; engine, dram and nvme count KV blocks, a server's engine by 64 tokens)".into(),
+    ];
+    if let Some(Wire { version, min, level }) = status.wire {
+        lines.push(format!("wire: version {version} (oldest spoken: {min}), site level {level}"));
+    }
+    for engine in &status.engines {
+        let (name, deaths) = (&engine.name, engine.deaths);
+        let state =
+            if engine.state == "down" { "down, and being restarted" } else { &engine.state };
+        let failure =
+            |why| format!("engine {name} here: {state}; deaths: {deaths}; last failure: {why}");
+        lines.extend(engine.last_failure.iter().map(failure));
+        lines.extend(
+            engine.warnings.iter().map(|warning| format!("warning: engine {name}: {warning}")),
+        );
+    }
+    lines.extend(status.warnings.iter().map(|warning| format!("warning: {warning}")));
+    lines
+}
+
+/// What the node that was asked stores.
+fn storage(status: &Status) -> Vec<String> {
+    let mut lines =
+        vec![format!("index: {} entries, {} bytes", status.index.entries, status.index.bytes)];
+    if let Some(records) = &status.records {
+        let kinds = records.kinds.iter().filter(|(_, it)| it.records > 0 || it.deletions > 0);
+        let kinds: String = kinds
+            .map(|(kind, it)| format!("; {kind}: {}, {} bytes", it.records, it.bytes))
+            .collect();
+        let all = &records.all;
+        lines.push(format!(
+            "records here: {} ({} bytes, {} deletions){kinds}",
+            all.records, all.bytes, all.deletions
+        ));
+    }
+    if let Some(bucket) = &status.bucket {
+        let counts =
+            bucket.blocks.iter().map(|(what, count)| format!("{count} {}", what.replace('_', " ")));
+        lines.push(format!("bucket here: {}", counts.collect::<Vec<_>>().join(", ")));
+    }
+    if let Some(nvme) = &status.nvme {
+        let why = nvme.reason.as_ref().map_or(String::new(), |why| format!(": {why}"));
+        lines.push(format!(
+            "nvme here: {}{why}, {} I/O, {} of {} slots, {} bytes",
+            nvme.state, nvme.io, nvme.blocks, nvme.slots, nvme.bytes
+        ));
+    }
+    lines
+}
+
+pub(crate) async fn run(args: &StatusArgs) -> Result<(), CliError> {
+    let answer = call(&args.client, "/admin/v1/status", None).await?;
+    show(answer, args.json, |status| [overview(status), storage(status)].concat().join("\n"))
+        .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn lines(status: &Value) -> Vec<String> {
+        let text = overview(&serde_json::from_value(status.clone()).unwrap()).join("\n");
+        text.lines().map(String::from).collect()
+    }
+
+    #[test]
+    fn status_shows_addresses_versions_and_warnings_where_a_node_reports_them() {
+        let mut status = json!({"cluster": "c", "self": "0123456789", "nodes": [{
+            "id": "0123456789", "state": "alive", "http": "http://a:1", "incarnation": 1,
+            "blocks": {"gpu": 20, "dram": 300, "nvme": 40000}, "engines": [],
+        }]});
+        let old = lines(&status);
+        assert_eq!(
+            old[1..3],
+            [
+                "node       state  http        boot  engine  dram   nvme  wire  address  engines",
+                "01234567*  alive  http://a:1     1      20   300  40000     -  -        none",
+            ]
+        );
+        status["nodes"][0]["address"] = json!("10.0.0.1:7600");
+        status["nodes"][0]["wire"] = json!(6);
+        status["wire"] = json!({"version": 6, "min": 5, "level": 5});
+        status["warnings"] = json!(["this node is alone"]);
+        let new = lines(&status);
+        assert!(new[2].ends_with("40000     6  10.0.0.1:7600  none"), "{new:?}");
+        assert_eq!(
+            new[old.len()..],
+            ["wire: version 6 (oldest spoken: 5), site level 5", "warning: this node is alone"]
+        );
+    }
+}

@@ -1,0 +1,122 @@
+//! The small commands that ask a running node.
+
+use crate::admin::types::{Status, Ticket, Token, TokenRequest};
+use crate::cli::args::{DrainArgs, TokenArgs, WhyMissArgs};
+use crate::cli::client::{ClientArgs, call, send, typed};
+use common::CliError;
+use common::files::{self, write_secret};
+use common::print::print;
+use reqwest::Method;
+use serde_json::{Value, json};
+use std::path::Path;
+use std::time::Duration;
+
+/// Largest request body that is read from a file. The node has its own limit.
+const REQUEST_MAX: u64 = 256 << 20;
+
+/// `dynamo-node ticket`
+pub(crate) async fn ticket(args: &ClientArgs) -> Result<(), CliError> {
+    let answer = call(args, "/admin/v1/ticket", None).await?;
+    print(typed::<Ticket>(answer)?.ticket);
+    Ok(())
+}
+
+/// `dynamo-node token`
+pub(crate) async fn token(args: &TokenArgs) -> Result<(), CliError> {
+    if args.out.as_os_str() == "-" {
+        return Err(CliError::usage(
+            "a token is secret and is not printed",
+            "give --out a file name",
+        ));
+    }
+    let body = json!(TokenRequest { hours: args.hours, uses: args.uses, issuer: args.issuer });
+    let answer = call(&args.client, "/admin/v1/token", Some(body)).await?;
+    write_secret(&args.out, &typed::<Token>(answer)?.token, false)?;
+    print(format_args!("token written to {}", args.out.display()));
+    Ok(())
+}
+
+/// `dynamo-node drain`
+pub(crate) async fn drain(args: &DrainArgs) -> Result<(), CliError> {
+    let method = if args.cancel { Method::DELETE } else { Method::POST };
+    send(&args.client, method, "/admin/v1/drain", None).await?;
+    if args.cancel {
+        print("serving");
+        return Ok(());
+    }
+    let mut told = None;
+    loop {
+        let status: Status = typed(call(&args.client, "/admin/v1/status", None).await?)?;
+        let Some(left) = status.drain else {
+            return Err(CliError::new("the drain was cancelled", "run `dynamo-node drain` again"));
+        };
+        if left.running == 0 && left.relaying == 0 {
+            print("drained");
+            return Ok(());
+        }
+        if told.as_ref() != Some(&left) {
+            eprintln!(
+                "waiting for requests: {} run here, {} entered here",
+                left.running, left.relaying
+            );
+            told = Some(left);
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// `dynamo-node leave`
+pub(crate) async fn leave(args: &ClientArgs) -> Result<(), CliError> {
+    call(args, "/admin/v1/leave", Some(json!({}))).await?;
+    print(format_args!("leaving"));
+    Ok(())
+}
+
+/// `dynamo-node route explain`
+pub(crate) async fn explain(args: &ClientArgs, file: &Path, as_json: bool) -> Result<(), CliError> {
+    let read = |message: String| {
+        CliError::usage(
+            message,
+            "REQUEST.json must contain a Chat Completions or Messages request body",
+        )
+    };
+    let text = files::read(file, REQUEST_MAX)
+        .map_err(|error| read(format!("cannot read {}: {error}", file.display())))?;
+    let body: Value = serde_json::from_slice(&text)
+        .map_err(|error| read(format!("{} is not JSON: {error}", file.display())))?;
+    let answer = call(args, "/admin/v1/route/explain", Some(body)).await?;
+    if as_json {
+        print(format_args!("{answer:#}"));
+    } else {
+        print(format_args!("{}", answer["text"].as_str().unwrap_or_default()));
+    }
+    Ok(())
+}
+
+/// `dynamo-node why-miss`
+pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), CliError> {
+    let id = files::unquote(&args.request);
+    let id =
+        ["chatcmpl-", "cmpl-", "msg_"].iter().find_map(|kind| id.strip_prefix(kind)).unwrap_or(id);
+    let plain = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if id.is_empty() || !plain {
+        return Err(CliError::usage(
+            format!("{id:?} is not a request id"),
+            "give the hexadecimal digits from the response's x-request-id header",
+        ));
+    }
+    let client = ClientArgs { node: args.node, admin_key_file: args.api_key_file };
+    let path = format!("/v1/requests/{id}/why-miss");
+    let answer = call(&client, &path, None).await?;
+    if args.json {
+        print(format_args!("{answer:#}"));
+        return Ok(());
+    }
+    print(format_args!("{}", answer["verdict"].as_str().unwrap_or_default()));
+    let parting = &answer["first_divergence"];
+    if parting.is_object() {
+        print(format_args!("  before the divergence: {}", parting["before"]));
+        print(format_args!("  after the divergence:  {}", parting["after"]));
+    }
+    Ok(())
+}

@@ -1,0 +1,134 @@
+//! This node as a member, and what it knows of the others.
+
+use crate::clock::Clock;
+use crate::cluster::membership::{KnownMember, Membership, Roster};
+use crate::data_dir::DataDir;
+use crate::database::{database_error, get};
+use common::CliError;
+use parking_lot::{Mutex, RwLock};
+use protocol::event::{Contact, MemberState, MemberView};
+use protocol::hash::{ClientSalt, HASH_VERSION, RoutingKey, RoutingNamespace, tenant_salt};
+use protocol::id::{Incarnation, NodeId, TenantId};
+use protocol::sign::Keypair;
+use protocol::time::Time;
+use protocol::wire::handshake::{Hello, VERSION, VERSION_MIN};
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU16;
+use zeroize::Zeroizing;
+
+/// Which members this node cannot reach.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct Reach {
+    /// The cluster has other members, and none is connected.
+    pub(crate) alone: bool,
+    /// What was tried and what came of it, for operators.
+    pub(crate) warnings: Vec<String>,
+}
+
+pub(crate) struct Members {
+    pub(crate) id: NodeId,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) keypair: Keypair,
+    /// Where this node can be reached.
+    pub(crate) contact: Contact,
+    pub(crate) membership: RwLock<Membership>,
+    pub(crate) roster: Roster,
+    /// Each member as gossip sees it, this node included.
+    pub(crate) views: RwLock<BTreeMap<NodeId, MemberView>>,
+    /// The site's level, once it is on disk.
+    pub(crate) level: AtomicU16,
+    pub(crate) reach: RwLock<Reach>,
+    /// When each member last showed its certificate because it could not connect.
+    pub(crate) rejoins: Mutex<BTreeMap<NodeId, Time>>,
+}
+
+impl Members {
+    /// Begins with the members that the data folder remembers.
+    pub(crate) fn load(dir: &DataDir, membership: Membership) -> Result<Self, CliError> {
+        let roster = Roster::default();
+        for key in dir.records.keys("member").map_err(database_error)? {
+            if let Some(known) = get::<KnownMember>(&dir.records, "member", &key)? {
+                roster.admit(known.cert.clone());
+                roster.locate(&known.cert.node, &known.contact);
+            }
+        }
+        roster.admit(membership.cert.clone());
+        roster.locate(&dir.node(), &dir.contact());
+        Ok(Self {
+            id: dir.node(),
+            incarnation: dir.incarnation,
+            keypair: dir.keypair.clone(),
+            contact: dir.contact(),
+            membership: RwLock::new(membership),
+            roster,
+            views: RwLock::default(),
+            level: dir.level.into(),
+            reach: RwLock::default(),
+            rejoins: Mutex::default(),
+        })
+    }
+
+    /// A copy of the membership.
+    pub(crate) fn membership(&self) -> Membership {
+        self.membership.read().clone()
+    }
+
+    /// What this node says first to other members.
+    pub(crate) fn hello(&self) -> Hello {
+        let membership = self.membership.read();
+        Hello {
+            version: VERSION,
+            version_min: VERSION_MIN,
+            hash_version: HASH_VERSION,
+            cluster: membership.cluster(),
+            node: self.id,
+            incarnation: self.incarnation,
+            cert: membership.cert.clone(),
+            contact: self.contact.clone(),
+        }
+    }
+
+    /// All other members, also those that are down.
+    pub(crate) fn others(&self) -> Vec<NodeId> {
+        let all = self.roster.all().into_iter().map(|known| known.cert.node);
+        all.filter(|node| *node != self.id && self.roster.is_member(node, Clock::unix())).collect()
+    }
+
+    /// This node, then the others.
+    pub(crate) fn all(&self) -> impl Iterator<Item = NodeId> + use<> {
+        [self.id].into_iter().chain(self.others())
+    }
+
+    /// A part of what gossip knows of a member.
+    pub(crate) fn view_of<T>(
+        &self,
+        node: &NodeId,
+        part: impl FnOnce(&MemberView) -> T,
+    ) -> Option<T> {
+        self.views.read().get(node).map(part)
+    }
+
+    /// A member's state; `None` if gossip does not know it.
+    pub(crate) fn state_of(&self, node: &NodeId) -> Option<MemberState> {
+        self.view_of(node, |view| view.state)
+    }
+
+    pub(crate) fn is_alive(&self, node: &NodeId) -> bool {
+        self.state_of(node) == Some(MemberState::Alive)
+    }
+
+    /// A secret of a tenant that only members know, to derive keys from.
+    pub(crate) fn tenant_secret(&self, tenant: &TenantId, salt: Option<&ClientSalt>) -> [u8; 32] {
+        tenant_salt(&self.membership.read().salt_root.1, &tenant.0, salt)
+    }
+
+    /// The key of a tenant's prefix hashes in a namespace.
+    pub(crate) fn routing_key(
+        &self,
+        routing: &RoutingNamespace,
+        tenant: &TenantId,
+        salt: Option<&ClientSalt>,
+    ) -> RoutingKey {
+        RoutingKey::derive(routing, &Zeroizing::new(self.tenant_secret(tenant, salt)))
+    }
+}

@@ -1,0 +1,105 @@
+//! The first stage of a start: all that can be refused before a model is loaded, such as a port in use.
+
+use crate::actors::dispatch::Dispatcher;
+use crate::actors::gossip;
+use crate::actors::transfer_agent::host::Host;
+use crate::blocks::bucket::Bucket;
+use crate::blocks::purge_log::PurgeLog;
+use crate::clock::Clock;
+use crate::cluster::members::Members;
+use crate::cluster::membership::Membership;
+use crate::cluster::network;
+use crate::cluster::peers::Peers;
+use crate::config::Config;
+use crate::data_dir::DataDir;
+use crate::events::Events;
+use crate::http::Listeners;
+use crate::jobs::Jobs;
+use common::CliError;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+pub(super) struct Base {
+    pub(super) clock: Clock,
+    pub(super) jobs: Jobs,
+    pub(super) events: Events,
+    pub(super) peers: Peers,
+    pub(super) purge_log: Arc<PurgeLog>,
+    pub(super) bucket: Option<Arc<Bucket>>,
+    pub(super) python: Option<policy::Policy>,
+    pub(super) listeners: Listeners,
+    pub(super) host: Arc<Host>,
+    pub(super) dispatcher: Arc<Dispatcher>,
+    pub(super) network: (mpsc::Sender<network::Command>, mpsc::Receiver<network::Event>),
+}
+
+impl Base {
+    pub(super) async fn open(dir: &DataDir, membership: Membership) -> Result<Self, CliError> {
+        let (config, clock, jobs, events) =
+            (&dir.config, Clock::start(), Jobs::default(), Events::new());
+        let members = Arc::new(Members::load(dir, membership)?);
+        let purge_log = Arc::new(PurgeLog::load(dir.records.clone())?);
+        let bucket = Bucket::open(
+            &config.bucket,
+            members.clone(),
+            purge_log.clone(),
+            dir.records.clone(),
+            events.clone(),
+        )?;
+        let (placement, folder) = (&config.placement, &config.node.data_dir);
+        let within = Duration::from_millis(placement.python_timeout_ms);
+        let python =
+            policy::Policy::start(&placement.policy, &placement.python, within, folder).await?;
+        let listeners = Listeners::bind(&config.http)?;
+        listeners.warn_of_unknown_tenants(config);
+        let host = Arc::new(Host::default());
+        let transfer = bind_transfer(config, &members, host.clone())?;
+        let (commands, orders) = mpsc::channel(network::COMMANDS_MAX);
+        let (heard, received) = mpsc::channel(gossip::MAIL_MAX);
+        let (swarm_key, listen) = (members.membership().swarm_key, config.cluster.listen);
+        jobs.run(
+            "network",
+            network::start(&dir.keypair, swarm_key, listen, &config.node.site, orders, heard)?,
+        );
+        let (peers, dispatcher) =
+            (Peers { members, transfer }, Arc::new(Dispatcher::new(commands.clone())));
+        let network = (commands, received);
+        Ok(Self {
+            clock,
+            jobs,
+            events,
+            peers,
+            purge_log,
+            bucket,
+            python,
+            listeners,
+            host,
+            dispatcher,
+            network,
+        })
+    }
+}
+
+fn bind_transfer(
+    config: &Config,
+    members: &Members,
+    host: Arc<Host>,
+) -> Result<Arc<transfer::Transfer>, CliError> {
+    let throttle = config.transfer.throttle_mb_s;
+    let config = transfer::TransferConfig {
+        listen: config.cluster.listen,
+        udp: config.transfer.udp,
+        keypair: members.keypair.clone(),
+        hello: members.hello(),
+        issuer: members.membership().issuer,
+        // A peer that died takes its requests' engine time no longer than gossip takes to notice.
+        limits: transfer::Limits {
+            idle: Duration::from_secs(5),
+            keep_alive: Duration::from_millis(1500),
+            ..transfer::Limits::default()
+        },
+        throttle_bytes_s: (throttle > 0.0).then_some((throttle * 1e6) as u64),
+    };
+    transfer::Transfer::bind(config, host).map_err(crate::bind::transfer_fault)
+}
