@@ -87,6 +87,9 @@ fn plain(text: &str) -> String {
                 expected.trim_start_matches('i')
             );
         }
+        "u8" | "u16" | "u32" if found.contains("value: integer") && !found.contains("`-") => {
+            return format!("{found}, expected an integer below 2^{}", &expected[1..]);
+        }
         "i8" | "i16" | "i32" | "i64" => "an integer",
         "u8" | "u16" | "u32" | "u64" | "usize" => "an integer that is not negative",
         "f32" | "f64" => "a number",

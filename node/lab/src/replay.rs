@@ -110,6 +110,10 @@ pub(crate) async fn run(args: Replay) -> Result<(), CliError> {
     let page = page.transpose()?;
     let slo = Slo { ttft_ms: args.slo_ttft_ms.into(), itl_ms: args.slo_itl_ms.into() };
     if args.sweep {
+        if args.policy.len() < 2 {
+            let help = "give --policy two or more, or leave it out";
+            return Err(CliError::usage("--sweep compares the first policy with the others", help));
+        }
         let mut arms = tokio::task::block_in_place(|| args.simulated(trace.as_ref(), &loads, slo))?
             .into_iter();
         let row = |cell| sweep::Row::new(cell, arms.by_ref().take(args.policy.len()).collect());

@@ -208,6 +208,11 @@ pub struct Stats {
 }
 
 impl Stats {
+    /// Requests that run or wait.
+    pub fn requests(&self) -> u64 {
+        self.running + self.waiting
+    }
+
     /// An engine's load with what waits for it in this queue.
     pub fn add_to(&self, mut load: EngineLoad) -> EngineLoad {
         let add = |own: u32, more: u64| own.saturating_add(more.try_into().unwrap_or(u32::MAX));

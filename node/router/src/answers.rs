@@ -13,6 +13,11 @@ const REPORT_AGE: Span = Span::millis(350);
 /// An engine's mean load spans a few turns of an agent.
 const MEAN_OVER: Span = Span::secs(4);
 
+/// The weight that a mean load gives to what is so old.
+fn fading(age: Span) -> f64 {
+    (-age.as_ms() / MEAN_OVER.as_ms()).exp()
+}
+
 /// An answer that was placed from here.
 #[derive(Clone, Copy, Debug)]
 struct Answer {
@@ -24,6 +29,8 @@ struct Answer {
 #[derive(Default)]
 pub(crate) struct Answers {
     by_target: BTreeMap<Target, BTreeMap<u64, Answer>>,
+    /// The conversations that were moved to each engine less those moved away, as of some time.
+    moves: BTreeMap<Target, (Batch, Time)>,
 }
 
 impl Answers {
@@ -36,12 +43,27 @@ impl Answers {
         running.fold(Batch::default(), |sum, it| sum + Batch::one(it.tokens))
     }
 
+    /// What an engine's mean load does not show yet of the moves. Without this, conversations that return together
+    /// would all leave the engine that was busiest, and swing back a turn later.
+    pub(crate) fn moved(&self, target: Target, now: Time) -> Batch {
+        self.moves
+            .get(&target)
+            .map_or(Batch::default(), |(moved, then)| *moved * fading(now.since(*then)))
+    }
+
+    fn note_move(&mut self, from: Target, to: Target, tokens: u32, now: Time) {
+        for (target, sign) in [(from, -1.0), (to, 1.0)] {
+            self.moves.insert(target, (self.moved(target, now) + Batch::one(tokens) * sign, now));
+        }
+    }
+
     pub(crate) fn forget(&mut self, node: &NodeId) {
         self.by_target.retain(|target, _| target.node != *node);
     }
 
-    /// Drops what has ended long enough ago, and so the engines that are gone.
+    /// Drops a node's answers that its heartbeats no longer contain, and moves that have faded.
     pub(crate) fn expire(&mut self, node: &NodeId, now: Time) {
+        self.moves.retain(|_, (_, then)| now < *then + MEAN_OVER * 5);
         self.by_target.retain(|target, answers| {
             if target.node == *node {
                 answers.retain(|_, it| it.ended.is_none_or(|ended| now < ended + REPORT_AGE));
@@ -68,7 +90,7 @@ impl Observed {
         self.fit.observe(now, report);
         let running = Batch::running(report);
         let all = running.resized(running.answers + f64::from(report.load.waiting));
-        let kept = (-now.since(self.heard).as_ms() / MEAN_OVER.as_ms()).exp();
+        let kept = fading(now.since(self.heard));
         self.mean = self.mean * kept + all * (1.0 - kept);
         self.others = all.resized(all.answers - own.on(target).count() as f64);
         self.heard = now;
@@ -86,7 +108,10 @@ pub struct Answering {
 }
 
 impl Answering {
-    pub(crate) fn new(loads: &Loads, target: Target, id: u64, turn: Turn) -> Self {
+    pub(crate) fn new(loads: &Loads, target: Target, id: u64, turn: Turn, now: Time) -> Self {
+        if let Some(home) = turn.home.filter(|home| *home != target) {
+            loads.answers_mut().note_move(home, target, turn.tokens, now);
+        }
         let answer = Answer { tokens: turn.tokens, ended: None };
         loads.answers_mut().by_target.entry(target).or_default().insert(id, answer);
         Self { loads: loads.clone(), target, id, turn, ended: None }

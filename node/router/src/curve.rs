@@ -43,6 +43,11 @@ impl Batch {
         Self { answers: report.load.running.into(), tokens }
     }
 
+    /// After a subtraction.
+    pub(crate) fn at_least_empty(self) -> Self {
+        Self { answers: self.answers.max(0.0), tokens: self.tokens.max(0.0) }
+    }
+
     /// With so many answers of the same mean size, at least none.
     pub(crate) fn resized(self, answers: f64) -> Self {
         let answers = answers.max(0.0);

@@ -155,14 +155,14 @@ pub struct InFlight {
 
 impl InFlight {
     /// Also counts the answer that follows this prefill, and notes where its conversation is now.
-    pub fn answer(&self, placement: &Placement) -> Answering {
+    pub fn answer(&self, placement: &Placement, now: Time) -> Answering {
         let (id, Placement { placed, turn, .. }) = (self.id.unwrap_or_default(), placement);
         let target = placed.plan.decode;
         self.loads.flights_mut().own.entry(id).and_modify(|flight| flight.answers = true);
         if let Some(last) = turn.last() {
             self.loads.conversations_mut().placed(last, target);
         }
-        Answering::new(&self.loads, target, id, *turn)
+        Answering::new(&self.loads, target, id, *turn, now)
     }
 
     /// The prefill is done: the target's queue is free of it, and its prefix counts as cached there

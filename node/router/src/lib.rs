@@ -42,7 +42,7 @@ mod snapshot;
 mod testing;
 
 pub use answers::Answering;
-pub use bounce::should_bounce;
+pub use bounce::{lacks_a_slot, should_bounce};
 pub use bucket::BucketPrice;
 pub use cost::Terms;
 pub use explain::{Candidate, Explanation};

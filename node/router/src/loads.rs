@@ -236,6 +236,13 @@ impl Loads {
 
     /// Compares a first token's time with its estimate; true if the node has begun to be late.
     pub(crate) fn answered(&self, target: Target, expected: Span, took: Span, now: Time) -> bool {
+        // The wait for a batch slot depends on when answers end, which no report tells.
+        let is_full = |it: &EngineReport| {
+            it.engine == target.engine && (1..=it.load.running).contains(&it.load.seats)
+        };
+        if self.node(&target.node).is_some_and(|node| node.view.engines.iter().any(is_full)) {
+            return false;
+        }
         let mut all = self.shared.late.write().unwrap_or_else(PoisonError::into_inner);
         if took <= expected * LATE.0 + LATE.1 {
             all.remove(&target.node);

@@ -158,13 +158,7 @@ pub fn price<'a>(
                 (node.view.target(report.engine), node.observed(report.engine));
             let flights = || holding.flights(target);
             let curve = observed.fit.curve(report, speed.decode_ms, unmeasured.decode_ms, now);
-            let decode = Decode::new(
-                (target, curve, &observed),
-                &turn,
-                answers.running(target),
-                flights(),
-                now,
-            );
+            let decode = Decode::new((target, curve, &observed), &turn, &answers, flights(), now);
             let backlog = Backlog::new((node, report), &speed, flights(), now);
             let certain = Backlog::new((node, report), &speed, flights().filter(|it| it.own), now);
             let late_ms = loads.late_ms(&node.view.node, now);

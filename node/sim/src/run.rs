@@ -115,6 +115,8 @@ impl World {
             shares_kv: true,
             bucket: false,
             load: forwarded.then_some(report.load),
+            // A host's engines share one queue.
+            requests: live.admission.stats().requests() / live.engines.len().max(1) as u64,
             draining: live.drain.is_some(),
             key,
         };

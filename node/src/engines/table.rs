@@ -94,7 +94,7 @@ impl Engines {
 
     /// Attempts that run on them or wait for them.
     pub(crate) fn attempts(&self) -> u64 {
-        self.running().map(|it| it.queue.stats()).map(|queue| queue.running + queue.waiting).sum()
+        self.running().map(|it| it.queue.stats().requests()).sum()
     }
 
     /// Whether all that are up have measured their speed.

@@ -94,6 +94,7 @@ impl Running {
             owns_kv: spec.owns_kv,
             shares_kv: spec.shares_kv(),
             load: forwarded.then(|| instance.load()),
+            requests: instance.queue.stats().requests(),
             bucket: local.bucket.is_some(),
             draining: local.drain.is_on(),
             key: local.members.routing_key(routing, &prompt.tenant, prompt.salt.as_ref()),

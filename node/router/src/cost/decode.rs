@@ -1,6 +1,6 @@
 //! The answers that a new one would run beside, in this turn and in the later ones of its conversation.
 
-use crate::answers::Observed;
+use crate::answers::{Answers, Observed};
 use crate::conversations::Turn;
 use crate::curve::{Batch, Curve};
 use crate::runs::Underway;
@@ -26,7 +26,7 @@ impl Decode {
     pub(crate) fn new<'a>(
         (target, curve, observed): (Target, Curve, &Observed),
         turn: &Turn,
-        own: Batch,
+        own: &Answers,
         flights: impl Iterator<Item = &'a Underway>,
         now: Time,
     ) -> Self {
@@ -34,7 +34,7 @@ impl Decode {
         // has about twice as long to go as one that a heartbeat met.
         let usual_ms = turn.usual_output * curve.itl_ms(observed.mean);
         let left = |since: Time, ms: f64| (-now.since(since).as_ms() / ms).exp();
-        let mut all = own + observed.others * left(observed.heard, usual_ms);
+        let mut all = own.running(target) + observed.others * left(observed.heard, usual_ms);
         let mut announced = Batch::default();
         for flight in flights.filter(|it| it.unreported && !it.answers) {
             let batch = Batch::one(flight.cached.saturating_add(flight.computed));
@@ -44,7 +44,8 @@ impl Decode {
         let all = all + announced.resized(announced.answers.min(ANNOUNCED_MAX));
         // The mean of a conversation's own engine contains it.
         let itself = f64::from(u8::from(turn.home == Some(target)));
-        let mean = observed.mean.resized(observed.mean.answers - itself);
+        let mean = (observed.mean + own.moved(target, now)).at_least_empty();
+        let mean = mean.resized(mean.answers - itself);
         // The longer the new answer is, the sooner others take the places of those that run now.
         let replaced =
             turn.continuing * f64::from(turn.output) / (turn.usual_output + f64::from(turn.output));

@@ -68,7 +68,7 @@ fn own_answers_count_from_their_placement_to_their_end_whatever_heartbeats_say()
     let running = |world: &World| world.explain(&query(&names, 640)).candidates[0].load.running;
     let placement = world.prices(&query(&names, 640), Policy::KV).place(0, None).unwrap();
     let (flight, _) = world.loads.placed(&placement.placed, &names, world.now);
-    let answer = flight.answer(&placement);
+    let answer = flight.answer(&placement, world.now);
     for reported in [0, 1, 1] {
         assert_eq!(running(&world), 1);
         world.now += Span::millis(500);
@@ -460,4 +460,58 @@ proptest! {
             prop_assert!(end == known || end.is_multiple_of(16));
         }
     }
+}
+
+/// Twelve conversations return together for each turn. Every engine has their blocks, so a move costs nothing.
+#[test]
+fn conversations_that_return_together_settle_instead_of_swinging() {
+    let mut world = World::new(3, Params::default());
+    let prompts: Vec<_> = (1..=12).map(|id| prompt(id, 0, 2_000)).collect();
+    (0..3).for_each(|n| prompts.iter().for_each(|names| world.cache(n, names, 1_984)));
+    let (mut answers, mut turns) = (BTreeMap::<usize, crate::Answering>::new(), Vec::new());
+    for turn in 0..8 {
+        answers.split_off(&0).into_values().for_each(|answer| answer.ended(256, world.now));
+        let mut homes = Vec::new();
+        for (at, names) in prompts.iter().enumerate() {
+            // At first the engines get 7, 2 and 3.
+            let first = node(u8::from(at >= 7) + u8::from(at >= 9));
+            let avoid: Vec<_> = (0..3).map(node).filter(|it| turn < 2 && *it != first).collect();
+            let query = Query { avoid: &avoid, ..query(names, 2_000) };
+            let placement = world.prices(&query, Policy::KV).place(0, None).unwrap();
+            let (flight, _) = world.loads.placed(&placement.placed, names, world.now);
+            answers.insert(at, flight.answer(&placement, world.now));
+            homes.push(placement.placed.plan.prefill.node.0[0]);
+        }
+        let counts = [0, 1, 2].map(|n| homes.iter().filter(|home| **home == n).count() as u32);
+        for _heartbeat in 0..8 {
+            world.now += Span::millis(500);
+            for (n, running) in (0..).zip(counts) {
+                world.load(n, |load| {
+                    (load.running, load.active_blocks) = (running, running * 125);
+                    load.decode_ms = 10.0 + running as f32 / 4.0;
+                });
+            }
+        }
+        turns.push((counts, homes));
+    }
+    assert_eq!(turns[1].0, [7, 2, 3]);
+    assert!(
+        turns[2..].iter().all(|(counts, _)| counts.iter().all(|it| (3..=5).contains(it))),
+        "{turns:?}"
+    );
+    assert_eq!(turns[7], turns[6], "{turns:?}");
+}
+
+#[test]
+fn late_first_tokens_count_against_an_engine_unless_its_batch_is_full() {
+    let late = |running| {
+        let mut world = World::new(2, Params::default());
+        world.load(1, |load| (load.running, load.seats) = (running, 4));
+        let target = view(1).target(report().engine);
+        (0..3).for_each(|_| {
+            _ = world.loads.answered(target, Span::millis(100), Span::secs(4), world.now)
+        });
+        world.loads.late_ms(&node(1), world.now)
+    };
+    assert_eq!([3, 4].map(late), [3_900.0, 0.0]);
 }

@@ -79,6 +79,17 @@ fn conversations_that_begin_together_spread_evenly_whatever_their_hints_say() {
 }
 
 #[test]
+fn a_burst_through_all_entry_nodes_overfills_no_batch_by_more_than_one() {
+    let mut scenario = Scenario { seconds: 40, ..scenario() };
+    (scenario.workload.sessions, scenario.workload.output_tokens, scenario.cluster.max_batch) =
+        (16, 1200, 4);
+    let turns = turns(&scenario);
+    let began = turns.iter().map(|it| it.at).min().unwrap();
+    let counts = counts(&turns, |it| it.at < began + Span::millis(100));
+    assert!(counts.iter().all(|count| (3..=5).contains(count)), "{counts:?}");
+}
+
+#[test]
 fn an_engine_that_slows_down_gets_less_and_is_not_left_idle() {
     let mut scenario = scenario();
     scenario.faults.slow_from_s = 15;

@@ -269,7 +269,7 @@ impl Ask {
         // While it waits for a source it is not in the engine, so an equal prompt could not follow it there.
         let prefix = if wait > Span::ZERO { &[] } else { prompt.prefix.as_slice() };
         let flight = self.count_in(&placed, prefix, now, out);
-        let (answering, flight) = (Some(flight.answer(&placement)), Some(flight));
+        let (answering, flight) = (Some(flight.answer(&placement, now)), Some(flight));
         self.prompt.controls.clone_from(&prompt.controls);
         let retry = self.losses.contains(&placed.plan.prefill) && self.looks < LOOKS_MAX;
         self.attempt = Some(Attempt {

@@ -38,6 +38,8 @@ pub struct Engine {
     pub shares_kv: bool,
     /// Its load, if the attempt was placed by another node, which may not have known it.
     pub load: Option<EngineLoad>,
+    /// Attempts in its admission queue, running or waiting. Unlike the load, this is never behind.
+    pub requests: u64,
     /// Its node takes no new work.
     pub draining: bool,
     /// Its node has an object store.
@@ -160,8 +162,10 @@ impl Run {
         let known = context.crashes.of(prompt, *resumed, now).map_err(ServeAnswer::Refused)?;
         *crashes = known.max(*crashes).min(ALONE_AFTER);
         let estimate = &placed.plan.estimate;
-        if let Some(load) = engine.load.filter(|l| !*bounced && router::should_bounce(estimate, l))
-            && !context.prefills.overlap(&prompt.prefix, estimate.computed_tokens)
+        if let Some(load) = engine.load.filter(|_| !*bounced)
+            && (router::lacks_a_slot(estimate, &load, engine.requests)
+                || router::should_bounce(estimate, &load)
+                    && !context.prefills.overlap(&prompt.prefix, estimate.computed_tokens))
         {
             return Err(ServeAnswer::Bounced(load));
         }

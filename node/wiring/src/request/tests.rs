@@ -355,6 +355,7 @@ fn a_jump_of_the_clock_costs_a_waiting_request_one_look() {
 /// whether the attempt ran alone.
 fn crash(entry: &mut Entry) -> bool {
     let engine = run::Engine {
+        requests: 0,
         context: 4096,
         owns_kv: true,
         bucket: false,
