@@ -16,6 +16,8 @@ const WEIGHT: f64 = 0.4;
 const CLASS_WEIGHT: f64 = 0.1;
 /// Where conversations go on, at least this share of the prompts repeats their earlier turns.
 const REPEATED_BY_AGENTS: f64 = 0.5;
+/// Weight of a new prompt in that share. It is low, because a team of agents begins with dozens of first turns.
+const REPEATED_WEIGHT: f64 = 0.02;
 
 /// A map that forgets.
 struct Recent<T> {
@@ -155,7 +157,7 @@ impl Conversations {
     pub(crate) fn answered(&mut self, turn: &Turn, output_tokens: u32) {
         let tokens = f64::from(output_tokens.max(1));
         self.all.answered(tokens, None);
-        self.new_share = smoothed(Some(self.new_share), 1.0 - turn.repeated, CLASS_WEIGHT);
+        self.new_share = smoothed(Some(self.new_share), 1.0 - turn.repeated, REPEATED_WEIGHT);
         let Some((first, last)) = turn.names else { return };
         let mut class = self.classes.known.get(&first).copied().unwrap_or_default();
         class.answered(tokens, turn.hint);

@@ -43,10 +43,11 @@ fn later_turns_count_only_where_conversations_go_on() {
     let mut all = Conversations::default();
     let mut ask = |id, tokens| turn(&mut all, &prompt(id, 640, tokens), None, 100).continuing;
     assert_eq!(ask(1, 2_000), 1.0);
-    let unrelated: Vec<_> = (2..40).map(|id| ask(id, 2_000)).collect();
-    assert!(unrelated[37] < 0.05, "{unrelated:?}");
-    let turns: Vec<_> = (1..12).map(|number| ask(1, 2_000 + number * 500)).collect();
-    assert_eq!(turns[10], 1.0, "{turns:?}");
+    let unrelated: Vec<_> = (2..200).map(|id| ask(id, 2_000)).collect();
+    assert_eq!(unrelated[24], 1.0, "a team of agents that has just begun");
+    assert!(unrelated[197] < 0.05, "{unrelated:?}");
+    let turns: Vec<_> = (1..50).map(|number| ask(1, 2_000 + number * 500)).collect();
+    assert_eq!(turns[48], 1.0, "{turns:?}");
 }
 
 #[test]

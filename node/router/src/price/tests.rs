@@ -509,7 +509,7 @@ fn late_first_tokens_count_against_an_engine_unless_its_batch_is_full() {
         world.load(1, |load| (load.running, load.seats) = (running, 4));
         let target = view(1).target(report().engine);
         (0..3).for_each(|_| {
-            _ = world.loads.answered(target, Span::millis(100), Span::secs(4), world.now)
+            _ = world.loads.answered(target, Span::millis(100), Span::secs(4), world.now);
         });
         world.loads.late_ms(&node(1), world.now)
     };
