@@ -1,7 +1,9 @@
 //! DRAM slots: one memfd-backed region, cut into equal slots, with checked access.
 
 use memmap2::{MmapOptions, MmapRaw};
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
+use rustix::fs::{
+    FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, ftruncate, memfd_create,
+};
 use std::fmt;
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -148,6 +150,19 @@ impl Pool {
             }
         })?;
         Ok(SlotReader { pool: Arc::clone(self), slot })
+    }
+
+    /// Gives a slot's memory back to the system, unless the slot is in use. Its bytes are then zero.
+    pub fn discard(self: &Arc<Self>, slot: u32) -> io::Result<()> {
+        let alone = |state: State| match state.users() {
+            0 => Ok(State::new(State::WRITER, state.generation())),
+            _ => Err(PoolError::Busy(slot)),
+        };
+        self.enter(slot, alone).map_err(io::Error::other)?;
+        let _writer = SlotWriter { pool: Arc::clone(self), slot };
+        let (flags, stride) =
+            (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, self.stride as u64);
+        Ok(fallocate(&self.memory, flags, u64::from(slot) * stride, stride)?)
     }
 
     fn state(&self, slot: u32) -> Option<&AtomicU64> {

@@ -1,6 +1,6 @@
-//! What a store is told once.
+//! The settings of a store.
 
-use protocol::block::CacheRule;
+use protocol::block::{CacheRule, StorageId};
 use protocol::hash::GRANULE;
 use protocol::id::{EngineId, Incarnation, TenantId};
 use protocol::op::EngineSpec;
@@ -199,7 +199,13 @@ pub enum ConfigError {
 }
 
 impl Config {
-    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+    /// The namespace of its blocks.
+    pub(crate) fn storage(&self) -> StorageId {
+        self.engines.first().map(|spec| spec.storage.id()).unwrap_or_default()
+    }
+
+    /// Whether a store can run with it.
+    pub fn check(&self) -> Result<(), ConfigError> {
         let mut seen = std::collections::BTreeSet::new();
         for spec in &self.engines {
             let (engine, storage) = (spec.engine, &spec.storage);

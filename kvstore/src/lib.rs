@@ -31,6 +31,7 @@ mod orders;
 mod pool;
 mod prefetch;
 mod reads;
+mod reconfigure;
 pub mod replay;
 mod retain;
 mod search;

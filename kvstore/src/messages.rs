@@ -1,6 +1,6 @@
 //! The words of the door: what can happen to the store, and what it wants done.
 
-use protocol::block::{BlockKey, SlotRef, StorageId};
+use protocol::block::{BlockKey, SlotId, SlotRef, StorageId};
 use protocol::disk::{DiskBlock, DiskEvent, DiskOp};
 use protocol::event::BlockEvent;
 use protocol::hash::{PrefixHash, RoutingKey};
@@ -149,6 +149,8 @@ pub enum Out {
     CancelFetch(OpId),
     /// For the NVMe tier, in this order.
     Disk(DiskOp),
+    /// Give the memory of these DRAM slots back to the system, before any later effect.
+    Discard(StorageId, Vec<SlotId>),
     /// Write a DRAM block to the object store; answered by [`In::Uploaded`].
     Upload(Box<Upload>),
     /// What came of an order.

@@ -57,6 +57,10 @@ impl Ops {
         Self { last, ..Self::default() }
     }
 
+    pub(crate) fn last(&self) -> u64 {
+        self.last
+    }
+
     /// The id of the next operation.
     pub(crate) fn next(&mut self) -> OpId {
         self.last += 1;

@@ -81,11 +81,15 @@ impl Slot {
 }
 
 /// The slots of one tier.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Pool {
     slots: Vec<Slot>,
     /// Used as a stack: recently used memory first, never-touched memory last.
     free: Vec<SlotId>,
+    /// Free slots at the bottom of the stack that take no memory.
+    untouched: usize,
+    /// Slots that may be used at once. After [`Self::resize`] there can be more.
+    limit: u32,
     counts: SlotCounts,
     /// Cached slots that no operation touches.
     spare: u32,
@@ -93,23 +97,53 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn new(slots: u32) -> Self {
-        Self {
-            slots: (0..slots)
-                .map(|slot| Slot { place: slots - 1 - slot, ..Slot::default() })
-                .collect(),
-            free: (0..slots).rev().map(SlotId).collect(),
-            counts: SlotCounts { free: slots, ..SlotCounts::default() },
-            spare: 0,
+        let mut pool = Self::default();
+        pool.resize(slots);
+        pool
+    }
+
+    /// Changes the limit. Slots beyond a lower one keep their memory until they are discarded.
+    pub(crate) fn resize(&mut self, limit: u32) {
+        let added = self.capacity()..limit;
+        self.limit = limit;
+        self.untouched += added.len();
+        self.counts.free += added.len() as u32;
+        self.slots.resize(self.slots.len() + added.len(), Slot::default());
+        self.free.splice(..0, added.rev().map(SlotId));
+        for (place, slot) in (0..).zip(&self.free) {
+            self.slots.get_mut(slot.0 as usize).into_iter().for_each(|slot| slot.place = place);
         }
     }
 
+    /// The highest limit so far.
+    pub(crate) fn capacity(&self) -> u32 {
+        self.counts.total()
+    }
+
+    pub(crate) fn limit(&self) -> u32 {
+        self.limit
+    }
+
+    /// Whether more slots take memory than the limit allows.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.slots.len() - self.untouched > self.limit as usize
+    }
+
+    /// A free slot whose memory is to be given back.
+    pub(crate) fn discard(&mut self) -> Option<SlotId> {
+        let slot = *self.free.get(self.untouched)?;
+        self.untouched += 1;
+        Some(slot)
+    }
+
     pub(crate) fn counts(&self) -> SlotCounts {
-        self.counts
+        let used = self.capacity() - self.counts.free;
+        SlotCounts { free: self.limit.saturating_sub(used), ..self.counts }
     }
 
     /// Slots that are free or could be, when nothing but order of eviction stands against it.
     pub(crate) fn available(&self) -> u32 {
-        self.counts.free.saturating_add(self.spare)
+        self.counts().free.saturating_add(self.spare)
     }
 
     fn slot(&self, slot: SlotId) -> Option<&Slot> {
@@ -167,6 +201,7 @@ impl Pool {
     }
 
     fn begin(&mut self, slot: SlotId) -> SlotRef {
+        self.untouched = self.untouched.min(self.free.len());
         self.change(slot, |s| {
             s.generation = Generation(s.generation.0.saturating_add(1));
             s.leases = 1;

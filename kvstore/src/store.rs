@@ -1,4 +1,4 @@
-//! The door of the block manager.
+//! The block manager of one storage namespace.
 
 use crate::buggify::Buggify;
 use crate::config::{Config, ConfigError, Limits, Retention};
@@ -43,6 +43,27 @@ pub(crate) struct EngineState {
 }
 
 impl EngineState {
+    pub(crate) fn new(spec: EngineSpec, config: &Config) -> Self {
+        let granules =
+            u64::from(spec.slots) * u64::from(spec.storage.block_tokens) / u64::from(INDEX_GRANULE);
+        let name = Name::Engine(spec.engine);
+        let tier = match (spec.owns_kv, spec.storage.checkpoint_pieces()) {
+            (false, _) => Tier::new(name, spec.slots, &config.retention).of(&spec.storage),
+            (true, 0) => Tier::new(name, granules as u32, &config.retention),
+            // A guest lists its checkpoints beside its granules.
+            (true, _) => Tier::new(name, granules as u32 * 2, &config.retention),
+        };
+        Self {
+            storage: spec.storage.id(),
+            tier,
+            leases: BTreeSet::new(),
+            alive: true,
+            uses_dram: spec.storage.block_bytes == config.dram_slot_bytes,
+            load: EngineLoad::default(),
+            spec,
+        }
+    }
+
     pub(crate) fn block_tokens(&self) -> u32 {
         self.spec.storage.block_tokens
     }
@@ -68,12 +89,15 @@ impl EngineState {
 /// The block manager of one node. See the crate's documentation.
 #[derive(Debug)]
 pub struct Store {
+    pub(crate) storage: StorageId,
     pub(crate) keypair: Keypair,
     pub(crate) incarnation: Incarnation,
     pub(crate) limits: Limits,
     pub(crate) decode_batch: u32,
     pub(crate) engines: BTreeMap<EngineId, EngineState>,
     pub(crate) dram: Tier,
+    /// When DRAM next gives memory back, while it holds more than its size.
+    pub(crate) shrink_at: Option<Time>,
     pub(crate) disk: Disk,
     pub(crate) leases: BTreeMap<LeaseId, Lease>,
     pub(crate) flights: Flights,
@@ -96,34 +120,16 @@ impl Store {
     /// A store over empty pools.
     pub fn new(config: Config) -> Result<Self, ConfigError> {
         config.check()?;
-        let mut engines = BTreeMap::new();
-        for spec in config.engines {
-            let granules = u64::from(spec.slots) * u64::from(spec.storage.block_tokens)
-                / u64::from(INDEX_GRANULE);
-            let name = Name::Engine(spec.engine);
-            let tier = match (spec.owns_kv, spec.storage.checkpoint_pieces()) {
-                (false, _) => Tier::new(name, spec.slots, &config.retention).of(&spec.storage),
-                (true, 0) => Tier::new(name, granules as u32, &config.retention),
-                // A guest lists its checkpoints beside its granules.
-                (true, _) => Tier::new(name, granules as u32 * 2, &config.retention),
-            };
-            let state = EngineState {
-                storage: spec.storage.id(),
-                tier,
-                leases: BTreeSet::new(),
-                alive: true,
-                uses_dram: spec.storage.block_bytes == config.dram_slot_bytes,
-                load: EngineLoad::default(),
-                spec,
-            };
-            engines.insert(state.spec.engine, state);
-        }
+        let engine = |spec: &EngineSpec| (spec.engine, EngineState::new(spec.clone(), &config));
+        let engines: BTreeMap<_, _> = config.engines.iter().map(engine).collect();
         let mut dram = Tier::new(Name::Dram, config.dram_slots, &config.retention);
         let mut disk = Disk::new(config.nvme_slots, &config.limits, &config.retention);
         if let Some(EngineState { spec, .. }) = engines.values().find(|state| state.uses_dram) {
             (dram, disk.tier) = (dram.of(&spec.storage), disk.tier.of(&spec.storage));
         }
         Ok(Self {
+            storage: config.storage(),
+            shrink_at: None,
             keypair: config.keypair,
             incarnation: config.incarnation,
             limits: config.limits,
@@ -302,12 +308,13 @@ impl Machine for Store {
         self.prefetch_on(now, outbox);
         // Whoever was granted now may have brought a legal end that is over.
         self.expire(now, outbox);
+        self.shrink(now, outbox);
     }
 
     fn deadline(&self) -> Option<Time> {
         let engines = self.engines.values().filter_map(|state| state.tier.deadline());
         let tiers = engines.chain(self.dram.deadline()).chain(self.disk.tier.deadline());
         let waits = self.flights.deadline().into_iter().chain(self.reads.deadline());
-        tiers.chain(waits).chain(self.prefetches.deadline()).min()
+        tiers.chain(waits).chain(self.prefetches.deadline()).chain(self.shrink_at).min()
     }
 }

@@ -1,46 +1,104 @@
-//! The stores of one node, one for each storage namespace, behind one door.
+//! The stores of one node, one for each storage namespace, as one machine.
 
 use crate::config::{Config, ConfigError};
 use crate::messages::{In, Out};
 use crate::ops::Ops;
-use crate::stats::Stats;
+use crate::stats::{Counters, Stats};
 use crate::store::Store;
 use protocol::block::{BlockKey, StorageId};
 use protocol::event::{BlockEvent, Holder};
 use protocol::id::EngineId;
-use protocol::kv::Done;
+use protocol::kv::{Blocks, Done};
 use protocol::machine::Machine;
 use protocol::time::Time;
+use std::collections::BTreeMap;
 
-/// Operations are numbered from the position of their store, shifted by so many bits.
+/// Operations are numbered from the number of their store, shifted by so many bits.
 const OP_BITS: u32 = 48;
 
 /// See the module's documentation.
-#[derive(Debug)]
-pub struct Stores(Vec<Store>);
+#[derive(Debug, Default)]
+pub struct Stores {
+    /// The first also answers what is for none of them.
+    open: Vec<Store>,
+    /// Kept so that totals never fall.
+    closed: BTreeMap<StorageId, Counters>,
+    /// The number of the last store that was opened.
+    last: u16,
+    tombstones: u64,
+}
 
 impl Stores {
-    /// Empty stores. The first also answers what is for none of them.
-    pub fn new(configs: impl IntoIterator<Item = Config>) -> Result<Self, ConfigError> {
-        let store = |(config, position): (Config, u64)| {
+    /// Opens, changes and closes stores until there is one for each configuration. A store that is open keeps its
+    /// NVMe tier. A node without engines needs one store without any, which answers for it.
+    pub fn configure(
+        &mut self,
+        now: Time,
+        configs: Vec<Config>,
+        out: &mut Vec<Out>,
+    ) -> Result<(), ConfigError> {
+        configs.iter().try_for_each(Config::check)?;
+        let before = out.len();
+        let unwanted = |store: &mut Store| configs.iter().all(|it| it.storage() != store.storage);
+        for mut store in self.open.extract_if(.., unwanted) {
+            store.close(now, out);
+            self.closed.insert(store.storage, store.counters);
+        }
+        self.announce_again(before, out);
+        for config in configs {
+            if let Some(store) = self.open.iter_mut().find(|it| it.storage == config.storage()) {
+                store.configure(now, &config, out);
+                continue;
+            }
             let mut store = Store::new(config)?;
-            store.ops = Ops::after(position << OP_BITS);
-            Ok(store)
-        };
-        configs.into_iter().zip(0..).map(store).collect::<Result<_, _>>().map(Self)
+            self.last = self.last.wrapping_add(1);
+            store.ops = Ops::after(u64::from(self.last) << OP_BITS);
+            store.counters = self.closed.remove(&store.storage).unwrap_or_default();
+            store.tombstones = self.tombstones;
+            self.open.push(store);
+        }
+        Ok(())
     }
 
-    /// A look at each.
+    /// A store's NVMe tier has ended and answers nothing more. The next has so many slots, and has missed these
+    /// purges.
+    pub fn replace_disk(
+        &mut self,
+        storage: StorageId,
+        slots: u32,
+        purged: &[Blocks],
+        out: &mut Vec<Out>,
+    ) {
+        let before = out.len();
+        if let Some(store) = self.open.iter_mut().find(|store| store.storage == storage) {
+            store.replace_disk(slots, purged, out);
+        }
+        self.announce_again(before, out);
+    }
+
+    /// The state of each store. Of closed ones only the counters are left.
     pub fn stats(&self) -> Vec<Stats> {
-        self.0.iter().map(Store::stats).collect()
+        let closed = self.closed.values().map(|it| Stats { counters: *it, ..Stats::default() });
+        self.open.iter().map(Store::stats).chain(closed).collect()
+    }
+
+    /// [`BlockEvent::Cleared`] has no namespace, so it also takes the other stores' blocks out of the index.
+    fn announce_again(&self, from: usize, out: &mut Vec<Out>) {
+        let cleared = |holder| {
+            out.iter().skip(from).any(|it| *it == Out::Event(BlockEvent::Cleared { holder }))
+        };
+        let (dram, nvme) = (cleared(Holder::Dram), cleared(Holder::Nvme));
+        for store in &self.open {
+            let tiers = [dram.then_some(&store.dram), nvme.then_some(&store.disk.tier)];
+            out.extend(tiers.into_iter().flatten().flat_map(|tier| tier.held()).map(Out::Event));
+        }
     }
 
     /// The position of the store that an input is for; `None` if it is for all.
     fn addressee(&self, input: &In) -> Option<usize> {
-        let find = |is: &dyn Fn(&Store) -> bool| self.0.iter().position(is).unwrap_or(0);
+        let find = |is: &dyn Fn(&Store) -> bool| self.open.iter().position(is).unwrap_or(0);
         let engine = |id: &EngineId| find(&|store| store.engines.contains_key(id));
-        let storage =
-            |id: StorageId| find(&|store| store.engines.values().any(|state| state.storage == id));
+        let storage = |id: StorageId| find(&|store| store.storage == id);
         let keys = |keys: &[BlockKey]| keys.first().map_or(0, |key| storage(key.storage));
         Some(match input {
             In::Prepare(prepare) | In::Pull(prepare) | In::Queued(prepare) => {
@@ -51,7 +109,7 @@ impl Stores {
                 find(&|store| store.leases.contains_key(id) || store.flights.contains(id))
             }
             In::Fetched { op, .. } | In::FetchEnded { op } | In::Uploaded(op) => {
-                (op.0 >> OP_BITS) as usize
+                find(&|store| store.ops.last() >> OP_BITS == op.0 >> OP_BITS)
             }
             In::Read { keys: wanted, .. } => keys(wanted),
             In::ReadDone(read) => find(&|store| store.reads.contains(*read)),
@@ -66,9 +124,14 @@ impl Machine for Stores {
     type Out = Out;
 
     fn handle(&mut self, now: Time, input: In, out: &mut Vec<Out>) {
+        match input {
+            In::Purge { tombstones, .. } => self.tombstones = tombstones,
+            In::Disk(id, _) if self.open.iter().all(|store| store.storage != id) => return,
+            _ => {}
+        }
         let Some(position) = self.addressee(&input) else {
             let (before, mut all) = (out.len(), None);
-            self.0.iter_mut().for_each(|store| store.handle(now, input.clone(), out));
+            self.open.iter_mut().for_each(|store| store.handle(now, input.clone(), out));
             for done in out.extract_if(before.., |effect| matches!(effect, Out::Done(..))) {
                 let Out::Done(call, Done { blocks, refused, rows }) = done else { continue };
                 let (_, all) = all.get_or_insert((call, Done::default()));
@@ -78,21 +141,19 @@ impl Machine for Stores {
             return out.extend(all.map(|(call, done)| Out::Done(call, done)));
         };
         let (before, disk) = (out.len(), matches!(input, In::Disk(..)));
-        if let Some(store) = self.0.get_mut(position) {
+        if let Some(store) = self.open.get_mut(position) {
             store.handle(now, input, out);
         }
-        // This event has no namespace, so it also takes the other stores' blocks out of the index.
-        let cleared = Out::Event(BlockEvent::Cleared { holder: Holder::Nvme });
-        if disk && out.iter().skip(before).any(|effect| *effect == cleared) {
-            out.extend(self.0.iter().flat_map(|store| store.disk.tier.held()).map(Out::Event));
+        if disk {
+            self.announce_again(before, out);
         }
     }
 
     fn tick(&mut self, now: Time, out: &mut Vec<Out>) {
-        self.0.iter_mut().for_each(|store| store.tick(now, out));
+        self.open.iter_mut().for_each(|store| store.tick(now, out));
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.0.iter().filter_map(Store::deadline).min()
+        self.open.iter().filter_map(Store::deadline).min()
     }
 }

@@ -24,6 +24,7 @@ use std::sync::Arc;
 mod checkpoints;
 mod events;
 mod order;
+mod resize;
 mod select;
 #[cfg(test)]
 mod tests;
@@ -309,23 +310,19 @@ impl Tier {
 
     /// Leases a slot, evicting if needed; `None` when every block is in use.
     pub(crate) fn take(&mut self, out: &mut Vec<Out>) -> Option<SlotRef> {
-        if let Some(slot) = self.pool.take() {
-            return Some(slot);
-        }
-        self.evict(out);
-        self.pool.take()
+        (self.pool.counts().free > 0 || self.evict(out)).then(|| self.pool.take())?
     }
 
-    /// Evicts the block whose turn it is, if there is one.
-    pub(crate) fn evict(&mut self, out: &mut Vec<Out>) {
-        let Some((rank, slot)) = self.victim() else { return };
+    /// Evicts the block whose turn it is; false if there is none.
+    pub(crate) fn evict(&mut self, out: &mut Vec<Out>) -> bool {
+        let Some((rank, slot)) = self.victim() else { return false };
         let why = match self.node(slot).and_then(|node| node.score) {
             _ if rank.pin.is_some() => Removal::PinBroken,
             _ if self.order.standing(rank.share) == 0 => Removal::Quota,
             Some(_) if rank.level.is_none() => Removal::Superseded,
             _ => Removal::Cold,
         };
-        self.remove(slot, why, out);
+        self.remove(slot, why, out) > 0
     }
 
     // Changing the tree.

@@ -2,6 +2,7 @@
 
 pub(crate) mod bucket;
 pub(crate) mod orders;
+pub(crate) mod pools;
 pub(crate) mod purge_log;
 pub(crate) mod purges;
 pub(crate) mod removals;

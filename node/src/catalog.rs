@@ -9,6 +9,7 @@ mod tests;
 
 pub(crate) use learn::Learner;
 
+use crate::config::MODELS_MAX;
 use bytes::Bytes;
 use forms::Forms;
 use frontend::{Format, ServedModel};
@@ -22,6 +23,7 @@ use protocol::id::{EngineId, NodeId};
 use protocol::op::EngineSpec;
 use router::listing;
 use shelf::Shelf;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -132,7 +134,8 @@ struct Listing {
 
 /// The models of the cluster.
 pub(crate) struct Catalog {
-    own: Vec<Own>,
+    /// By engine; an engine's model comes before its adapters.
+    own: RwLock<Vec<Own>>,
     learnt: Mutex<BTreeMap<BlobDigest, Learnt>>,
     listing: RwLock<Arc<Listing>>,
     shelf: Arc<Shelf>,
@@ -170,11 +173,10 @@ pub(crate) fn offers_differ(before: Option<&MemberView>, now: &MemberView) -> bo
 }
 
 impl Catalog {
-    /// A catalogue that knows `own`; what it learns is kept in `folder`.
-    /// `others` says whether there are other members.
-    pub(crate) fn new(own: Vec<Own>, folder: &Path, others: bool) -> Self {
+    /// What it learns is kept in `folder`. `others` says whether there are other members.
+    pub(crate) fn new(folder: &Path, others: bool) -> Self {
         let catalog = Self {
-            own,
+            own: RwLock::default(),
             learnt: Mutex::default(),
             listing: RwLock::default(),
             shelf: Arc::new(Shelf::open(folder)),
@@ -185,8 +187,39 @@ impl Catalog {
         if others {
             catalog.hear();
         }
-        catalog.relist(&BTreeMap::new());
         catalog
+    }
+
+    /// Lists an engine's model and as many of its adapters as there is room for beside so many `engines`.
+    /// Returns the number of the others.
+    pub(crate) fn add(
+        &self,
+        mut models: Vec<Own>,
+        engines: usize,
+        views: &BTreeMap<NodeId, MemberView>,
+    ) -> usize {
+        let mut own = self.own.write();
+        let adapters = own.iter().filter(|it| it.ready.routing.lora.is_some()).count();
+        let room = 1 + MODELS_MAX.saturating_sub(engines + adapters);
+        let left_out = models.split_off(room.min(models.len())).len();
+        let cards: Vec<_> = models.iter().map(|it| it.card).collect();
+        own.extend(models);
+        own.sort_by_key(|it| it.engine);
+        drop(own);
+        self.learnt.lock().retain(|card, _| !cards.contains(card));
+        self.relist(views);
+        left_out
+    }
+
+    /// An engine is gone. Those of its models that others serve stay listed without a gap.
+    pub(crate) fn remove(&self, engine: EngineId, views: &BTreeMap<NodeId, MemberView>) {
+        let removed: Vec<_> = self.own.write().extract_if(.., |it| it.engine == engine).collect();
+        for Own { card, ready, context, .. } in removed {
+            if !self.has(card) && views.values().flat_map(offering).any(|it| it.card == card) {
+                self.learn(card, ready, context);
+            }
+        }
+        self.relist(views);
     }
 
     /// There are members that have yet to tell what they serve.
@@ -195,29 +228,29 @@ impl Catalog {
     }
 
     /// What heartbeats say of an engine: `base`, for its model and for each of its LoRA adapters.
-    pub(crate) fn reports(&self, base: EngineReport) -> impl Iterator<Item = EngineReport> {
-        self.own.iter().filter(move |own| own.engine == base.engine).map(move |own| {
+    pub(crate) fn reports(&self, base: &EngineReport) -> Vec<EngineReport> {
+        let report = |own: &Own| {
             let (model, routing) = (own.ready.name.clone(), own.ready.id);
             EngineReport { model, routing, card: own.card, ..base.clone() }
-        })
+        };
+        self.own.read().iter().filter(|own| own.engine == base.engine).map(report).collect()
     }
 
     /// The namespace of the model that an engine serves under this name: its own, or a LoRA adapter's.
     pub(crate) fn namespace_on<'a>(
-        &'a self,
+        &self,
         spec: &'a EngineSpec,
         name: &str,
-    ) -> &'a RoutingNamespace {
-        let named = self.own.iter().find(|own| own.engine == spec.engine && own.ready.name == name);
-        named
-            .map(|own| &own.ready.routing)
-            .filter(|routing| routing.lora.is_some())
-            .unwrap_or(&spec.routing)
+    ) -> Cow<'a, RoutingNamespace> {
+        let own = self.own.read();
+        let named = own.iter().find(|own| own.engine == spec.engine && own.ready.name == name);
+        let adapter = named.map(|own| &own.ready.routing).filter(|routing| routing.lora.is_some());
+        adapter.map_or(Cow::Borrowed(&spec.routing), |routing| Cow::Owned(routing.clone()))
     }
 
     /// Whether a card needs no fetching: it is this node's own, or there is none.
     fn has(&self, card: BlobDigest) -> bool {
-        card == BlobDigest([0; 32]) || self.own.iter().any(|own| own.card == card)
+        card == BlobDigest([0; 32]) || self.own.read().iter().any(|own| own.card == card)
     }
 
     fn listing(&self) -> Arc<Listing> {
@@ -261,7 +294,7 @@ impl Catalog {
 
     /// Bytes that another node asks for. Reads a file: call it off the async threads.
     pub(crate) fn blob(&self, digest: &BlobDigest) -> Option<Bytes> {
-        let own = self.own.iter().find_map(|own| own.blobs.get(digest)).cloned();
+        let own = self.own.read().iter().find_map(|own| own.blobs.get(digest)).cloned();
         own.or_else(|| self.shelf.get(digest))
     }
 
@@ -290,7 +323,8 @@ impl Catalog {
             known.context = *longest;
         }
         learnt.retain(|_, known| now.duration_since(known.offered) < FORGOTTEN_AFTER);
-        let own = self.own.iter().map(|own| (own.card, &own.ready, true));
+        let all_own = self.own.read();
+        let own = all_own.iter().map(|own| (own.card, &own.ready, true));
         let others = learnt.iter().map(|(card, known)| (*card, &known.ready, false));
         let (known, offers): (Vec<&Ready>, Vec<_>) = own
             .chain(others)
@@ -317,7 +351,7 @@ impl Catalog {
         };
         let list: Vec<Ready> = chosen.listed.iter().map(with_all_aliases).collect();
         let context = |ready: &Ready| {
-            let own = self.own.iter().filter(|own| own.ready.id == ready.id);
+            let own = all_own.iter().filter(|own| own.ready.id == ready.id);
             let own = own.map(|own| own.context).max().unwrap_or(0);
             contexts.get(&ready.id).copied().unwrap_or_default().max(own)
         };

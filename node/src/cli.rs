@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod blocks;
 pub(crate) mod client;
 pub(crate) mod manual;
+pub(crate) mod reload;
 pub(crate) mod status;
 pub(crate) mod usage;
 pub(crate) mod verbs;

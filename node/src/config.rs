@@ -1,5 +1,6 @@
-//! One typed configuration, read once at the edge and passed on in parts.
+//! One typed configuration: its keys, their checks, and which of them a reload can change.
 
+mod changes;
 mod check;
 mod engine;
 mod flags;
@@ -10,6 +11,7 @@ mod placement;
 mod server;
 mod sockets;
 
+pub(crate) use changes::Changes;
 pub(crate) use engine::{EngineConfig, Kind, MODELS_MAX};
 pub(crate) use flags::{JoinArgs, NodeArgs};
 pub(crate) use mock::MockSettings;
@@ -20,9 +22,15 @@ pub(crate) use placement::PlacementConfig;
 use common::CliError;
 use common::address::{CLUSTER_PORT, HTTP_PORT};
 use common::files::{expand, expand_model, lookalike_hint, read_text};
+use protocol::time::Span;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The configuration in force. A reload replaces it.
+pub(crate) type LiveConfig = std::sync::Arc<arc_swap::ArcSwap<Config>>;
 
 /// Everything a node can be told. `deploy/dynamo-node.toml` documents every key.
 #[derive(Deserialize, Debug, Clone, Default)]
@@ -60,7 +68,7 @@ pub(crate) struct NodeConfig {
 }
 
 /// `[http]`
-#[derive(Deserialize, Debug, Clone)]
+#[derive(Deserialize, Debug, Clone, PartialEq)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct HttpConfig {
     /// Listener.
@@ -163,6 +171,45 @@ pub(crate) struct LogConfig {
     pub(crate) format: String,
     /// Filter, as `info` or `info,gossip=debug`.
     pub(crate) level: String,
+}
+
+impl ClusterConfig {
+    /// The salt root that `secret_file` stands for.
+    pub(crate) fn secret(&self) -> Result<Option<[u8; 32]>, CliError> {
+        let Some(file) = &self.secret_file else { return Ok(None) };
+        let wrong = |why: String| {
+            let help = "make it with `umask 077; openssl rand -hex 32 > FILE`, and keep a copy";
+            CliError::usage(format!("cluster.secret_file {}: {why}", file.display()), help)
+        };
+        let secret = common::files::read_secret(file).map_err(|error| wrong(error.to_string()))?;
+        common::files::check_owner_only(file, "the cluster's secret")?;
+        if secret.len() < 32 {
+            return Err(wrong("it has fewer than 32 characters".into()));
+        }
+        Ok(Some(blake3::derive_key("dynamo-node 2026-12 salt root", secret.as_bytes())))
+    }
+}
+
+impl GossipConfig {
+    pub(crate) fn apply(&self, to: &mut gossip::Config) {
+        to.level_after = Span::secs(self.level_after_s.into());
+        to.batch_every = Span::millis(self.batch_ms);
+        to.heartbeat_every = Span::millis(self.heartbeat_ms);
+        to.suspect_after = Span::millis(self.suspect_ms);
+        to.dead_after = Span::millis(self.dead_ms);
+    }
+}
+
+impl AuditConfig {
+    pub(crate) fn keep(&self) -> Duration {
+        Duration::from_secs(u64::from(self.keep_days) * 86_400)
+    }
+}
+
+impl TransferConfig {
+    pub(crate) fn throttle_bytes_s(&self) -> Option<u64> {
+        (self.throttle_mb_s > 0.0).then_some((self.throttle_mb_s * 1e6) as u64)
+    }
 }
 
 impl Default for NodeConfig {
@@ -286,7 +333,7 @@ impl Config {
                 let text = read_text(file).map_err(|error| {
                     CliError::usage(
                         format!("cannot read the configuration file {}: {error}", file.display()),
-                        "check the path given with --config",
+                        "check the path of the configuration file",
                     )
                 })?;
                 parse(&text, file)?
@@ -297,6 +344,15 @@ impl Config {
         config.engine.apply(args)?;
         config.check()?;
         Ok(config)
+    }
+
+    /// The tenants that have a maximum age.
+    pub(crate) fn max_ages(&self) -> BTreeMap<String, u32> {
+        self.kv
+            .tenants
+            .iter()
+            .filter_map(|(name, it)| Some((name.clone(), it.max_age_s?)))
+            .collect()
     }
 
     fn expand_paths(&mut self) {

@@ -4,6 +4,7 @@ use crate::clock::Clock;
 use crate::cluster::membership::Membership;
 use crate::config::{Config, NodeArgs};
 use crate::database::{database_error, get, put};
+use crate::logging::{self, FilterHandle};
 use common::files::{read_secret, read_text, write_secret};
 use common::{CliError, entropy};
 use protocol::event::Contact;
@@ -65,7 +66,11 @@ fn identity(dir: &Path, args: &NodeArgs) -> Result<Identity, CliError> {
 
 /// What a data folder holds, opened by this process alone.
 pub(crate) struct DataDir {
+    /// What the configuration is read from.
+    pub(crate) args: NodeArgs,
+    /// As it was at the start.
     pub(crate) config: Config,
+    pub(crate) log_filter: FilterHandle,
     pub(crate) keypair: Keypair,
     pub(crate) incarnation: Incarnation,
     pub(crate) records: Arc<Records>,
@@ -77,7 +82,7 @@ pub(crate) struct DataDir {
 impl DataDir {
     pub(crate) fn open(args: &NodeArgs) -> Result<Self, CliError> {
         let config = Config::load(args)?;
-        crate::logging::start(&config.log)?;
+        let log_filter = logging::start(&config.log)?;
         let dir = &config.node.data_dir;
         let help = "stop any node that uses this folder, or choose a writable one with --data-dir (default: below $HOME)";
         std::fs::create_dir_all(dir).map_err(|error| {
@@ -124,7 +129,8 @@ impl DataDir {
                 "bring the original node.key back, or start with --new-identity and join again",
             ));
         }
-        Ok(Self { config, keypair, incarnation, records: Arc::new(records), membership, level })
+        let (args, records) = (args.clone(), Arc::new(records));
+        Ok(Self { args, config, log_filter, keypair, incarnation, records, membership, level })
     }
 
     pub(crate) fn node(&self) -> NodeId {

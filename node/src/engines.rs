@@ -1,5 +1,6 @@
-//! The engines of this node: starting them, their queues, and restarts.
+//! The engines of this node: starting and stopping them, their queues, and the tiers below them.
 
+pub(crate) mod check;
 pub(crate) mod external;
 pub(crate) mod in_process;
 pub(crate) mod loaded;
@@ -7,5 +8,6 @@ pub(crate) mod manager;
 pub(crate) mod models;
 pub(crate) mod nvme;
 pub(crate) mod queue;
-pub(crate) mod start;
+mod relay;
 pub(crate) mod table;
+pub(crate) mod tiers;

@@ -24,6 +24,13 @@ pub(crate) enum Event {
         max_age_s: BTreeMap<String, u32>,
     },
     Stop,
+    Reloaded {
+        changed: Vec<&'static str>,
+        max_age_s: BTreeMap<String, u32>,
+    },
+    KeysReloaded {
+        tenants: usize,
+    },
     Admitted {
         node: String,
         from: SocketAddr,
@@ -105,6 +112,8 @@ impl Event {
 
     fn log(&self) {
         match self {
+            Self::Reloaded { changed, .. } => tracing::info!(?changed, "configuration reloaded"),
+            Self::KeysReloaded { tenants } => tracing::info!(tenants, "API keys reloaded"),
             Self::Admitted { node, from } => {
                 tracing::info!(node = %&node[..8], peer = %from, "admitted");
             }

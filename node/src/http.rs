@@ -1,33 +1,35 @@
 //! The HTTP listeners: the API for everybody, metrics, and the admin verbs.
 
 pub(crate) mod access;
+pub(crate) mod credentials;
 mod keys;
-pub(crate) mod reread;
 mod serving;
 mod tls;
 
 use crate::actors::messages::Routes;
 use crate::bind::Listener;
-use crate::config::HttpConfig;
+use crate::config::{Config, HttpConfig};
 use crate::drain::DrainState;
+use crate::events::Events;
 use crate::jobs::Jobs;
-use axum::extract::Request;
+use crate::outdated::Outdated;
+use arc_swap::ArcSwap;
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, Version, header};
-use axum::middleware::Next;
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use common::CliError;
-use keys::KeyFile;
+use credentials::Credentials;
+use frontend::{Cluster, Loading};
 use protocol::id::RequestId;
 use serde_json::json;
+use serving::Site;
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
-use tls::Certificate;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_rustls::TlsAcceptor;
-use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Connections that may wait to be accepted: a rack of agents comes back at once.
 /// With 128, accepting 10,000 connections took 64 s, spent waiting for retransmissions.
@@ -35,6 +37,7 @@ const BACKLOG: u32 = 4096;
 /// Bytes that the kernel takes for a connection before its reader must have read. In one of the usual
 /// megabytes a slow reader's progress does not show for minutes, and it looks like one that is gone.
 const SEND_BUFFER: u32 = 128 << 10;
+const LOADING_POLL: Duration = Duration::from_millis(10);
 
 fn bind(listener: Listener, addr: SocketAddr) -> Result<TcpListener, CliError> {
     let listen = || {
@@ -53,40 +56,20 @@ fn bind(listener: Listener, addr: SocketAddr) -> Result<TcpListener, CliError> {
 
 /// Listeners that are bound and not yet served.
 pub(crate) struct Listeners {
-    config: HttpConfig,
     main: TcpListener,
     admin: Option<TcpListener>,
-    keys: Option<KeyFile>,
-    tls: Option<(TlsAcceptor, Certificate)>,
+    credentials: Credentials,
+    tls: Option<TlsAcceptor>,
 }
 
 impl Listeners {
     /// Binds what the configuration names and reads API keys and certificate, so that a port in use or a wrong
     /// file is told before anything starts.
-    pub(crate) fn bind(config: &HttpConfig) -> Result<Self, CliError> {
-        let keys = config.keys.as_deref().map(KeyFile::open).transpose()?;
-        let tls = match (&config.tls_cert, &config.tls_key) {
-            (Some(chain), Some(key)) => {
-                let certificate = Certificate::open(chain, key)?;
-                Some((certificate.acceptor()?, certificate))
-            }
-            _ => None,
-        };
-        let main = bind(Listener::Http, config.listen)?;
-        let admin = config.admin_listen.map(|addr| bind(Listener::Admin, addr)).transpose()?;
-        Ok(Self { config: config.clone(), main, admin, keys, tls })
-    }
-
-    /// A mistyped name leaves a tenant without its share or its maximum age.
-    pub(crate) fn warn_of_unknown_tenants(&self, config: &crate::config::Config) {
-        let shares = config.placement.shares.keys().map(|name| ("placement.shares", name));
-        for (key, name) in shares.chain(config.kv.tenants.keys().map(|name| ("kv.tenants", name))) {
-            if self.keys.as_ref().is_some_and(|file| file.keys().lacks(name)) {
-                tracing::warn!(
-                    "{key} names the tenant {name:?}, which has no key in http.keys; check its spelling"
-                );
-            }
-        }
+    pub(crate) fn bind(config: &Config) -> Result<Self, CliError> {
+        let (credentials, http) = (Credentials::read(config)?, &config.http);
+        let main = bind(Listener::Http, http.listen)?;
+        let admin = http.admin_listen.map(|addr| bind(Listener::Admin, addr)).transpose()?;
+        Ok(Self { main, admin, tls: credentials.acceptor()?, credentials })
     }
 
     /// Address of the main listener.
@@ -96,68 +79,88 @@ impl Listeners {
             .map_err(|e| CliError::new(e, "cannot get the HTTP listener's address; try again"))
     }
 
-    /// Answers every request with 503 until the result is dropped.
-    pub(crate) fn say_loading(&self) -> DropGuard {
-        let loading = async |request: Request| {
-            let message = "the node is loading its model; its log shows the progress";
-            let status = StatusCode::SERVICE_UNAVAILABLE;
-            ([(header::RETRY_AFTER, "5")], error(&request, status, "api_error", message))
-        };
-        let (stop, idle) = (CancellationToken::new(), Duration::from_secs(self.config.idle_s));
-        let tls = self.tls.as_ref().map(|(acceptor, _)| acceptor.clone());
-        for (listener, tls) in
-            [(&self.main, tls)].into_iter().chain(self.admin.iter().map(|it| (it, None)))
-        {
-            let copy = listener.as_fd().try_clone_to_owned();
-            // Without a copy, requests wait for the node.
-            if let Ok(copy) = copy.and_then(|copy| TcpListener::from_std(copy.into())) {
-                let router = Router::new().fallback(loading);
-                tokio::spawn(serving::serve(copy, router, idle, tls, Arc::default(), stop.clone()));
-            }
-        }
-        stop.drop_guard()
-    }
-
     /// Serves until the node stops.
-    pub(crate) fn serve(self, routes: Routes, drain: &Arc<DrainState>, jobs: &Jobs) {
-        let (Routes { cluster, admin, metrics: [open, guarded] }, config) = (routes, self.config);
-        let idle = Duration::from_secs(config.idle_s);
-        let limits = frontend::Limits {
-            body_bytes: config.max_body_mib as usize * (1 << 20),
-            body_silence: idle,
-            responses_ttl: Duration::from_secs(config.responses_h * 3600),
-            volatile_lines: config.volatile_lines.clone(),
-            ..frontend::Limits::default()
+    pub(crate) fn serve(
+        self,
+        routes: Routes,
+        config: HttpConfig,
+        drain: &Arc<DrainState>,
+        jobs: &Jobs,
+    ) -> Served {
+        let Self { main, admin, credentials, tls } = self;
+        let sites = sites(&routes, &config, &credentials).map(ArcSwap::from_pointee).map(Arc::new);
+        let listen = |name, listener, site: &Arc<ArcSwap<Site>>, tls, drain| {
+            let stop = jobs.stop().clone();
+            jobs.run_to_end(name, serving::serve(listener, site.clone(), tls, drain, stop));
         };
-        // With API keys, `/metrics` requires admin access.
-        let (keys, metrics) = match self.keys {
-            Some(file) => {
-                let keys = file.keys();
-                jobs.run("api-keys", file.watch());
-                (keys, guarded.clone())
+        listen("http", main, &sites[0], tls, drain.clone());
+        if let Some(admin) = admin {
+            // It answers until the very end.
+            listen("admin-http", admin, &sites[1], None, Arc::default());
+        }
+        Served { routes, config, credentials, sites }
+    }
+}
+
+/// Listeners that are served.
+pub(crate) struct Served {
+    routes: Routes,
+    config: HttpConfig,
+    credentials: Credentials,
+    sites: [Arc<ArcSwap<Site>>; 2],
+}
+
+impl Served {
+    /// Reads the keys and the certificate again, and serves later requests with `config`.
+    pub(crate) fn refresh(&mut self, config: &HttpConfig, outdated: &Outdated, events: &Events) {
+        self.credentials.refresh(config, outdated, events);
+        if self.config != *config {
+            self.config = config.clone();
+            let new = sites(&self.routes, config, &self.credentials);
+            self.sites.iter().zip(new).for_each(|(site, new)| site.store(Arc::new(new)));
+        }
+    }
+}
+
+/// What the main listener and the admin listener serve.
+fn sites(routes: &Routes, config: &HttpConfig, credentials: &Credentials) -> [Site; 2] {
+    let Routes { cluster, admin, metrics: [open, guarded] } = routes.clone();
+    let idle = Duration::from_secs(config.idle_s);
+    let limits = frontend::Limits {
+        body_bytes: config.max_body_mib as usize * (1 << 20),
+        body_silence: idle,
+        responses_ttl: Duration::from_secs(config.responses_h * 3600),
+        volatile_lines: config.volatile_lines.clone(),
+        ..frontend::Limits::default()
+    };
+    // With API keys, `/metrics` requires admin access.
+    let metrics = if config.keys.is_some() { guarded.clone() } else { open };
+    let access = from_fn_with_state(Arc::new(config.clone()), access::guard);
+    let api = frontend::router(cluster.clone(), credentials.keys(), limits)
+        .layer(from_fn_with_state(cluster, while_loading))
+        .merge(metrics)
+        .layer(access);
+    let main = if config.admin_listen.is_some() { api } else { api.merge(admin.clone()) };
+    [main, admin.merge(guarded)].map(|router| Site::new(router.layer(from_fn(one_host)), idle))
+}
+
+/// While no engine of the cluster serves and one of this node's loads, requests wait for an engine inside the
+/// node. A server can load for many minutes, so they do not wait for that.
+async fn while_loading(
+    State(cluster): State<Arc<dyn Cluster>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    loop {
+        match cluster.loading().filter(|_| request.uri().path() != "/live") {
+            None => return next.run(request).await,
+            Some(Loading::InProcess) => tokio::time::sleep(LOADING_POLL).await,
+            Some(Loading::Server) => {
+                let message = "the node is loading its model; its log shows the progress";
+                let refusal =
+                    error(&request, StatusCode::SERVICE_UNAVAILABLE, "api_error", message);
+                return ([(header::RETRY_AFTER, "5")], refusal).into_response();
             }
-            None => (Arc::new(frontend::Keys::open()), open),
-        };
-        let access = axum::middleware::from_fn_with_state(Arc::new(config), access::guard);
-        let api = frontend::router(cluster, keys, limits).merge(metrics).layer(access);
-        let tls = self.tls.map(|(acceptor, certificate)| {
-            jobs.run("tls-certificate", certificate.watch());
-            acceptor
-        });
-        let listen = |name, listener, router: Router, tls, drain| {
-            let router = router.layer(axum::middleware::from_fn(one_host));
-            jobs.run_to_end(
-                name,
-                serving::serve(listener, router, idle, tls, drain, jobs.stop().clone()),
-            );
-        };
-        match self.admin {
-            Some(listener) => {
-                listen("http", self.main, api, tls, drain.clone());
-                // It answers until the very end.
-                listen("admin-http", listener, admin.merge(guarded), None, Arc::default());
-            }
-            None => listen("http", self.main, api.merge(admin), tls, drain.clone()),
         }
     }
 }
@@ -178,8 +181,8 @@ pub(crate) async fn echo() -> Result<(), CliError> {
     };
     let router = Router::new().fallback(take);
     common::print::print(format!("ready http://{address}"));
-    let idle = Duration::from_secs(600);
-    serving::serve(listener, router, idle, None, Arc::default(), CancellationToken::new()).await;
+    let site = Arc::new(ArcSwap::from_pointee(Site::new(router, Duration::from_secs(600))));
+    serving::serve(listener, site, None, Arc::default(), Default::default()).await;
     Ok(())
 }
 

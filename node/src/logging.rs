@@ -2,8 +2,9 @@
 
 use crate::config::LogConfig;
 use common::CliError;
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, Registry, reload};
 
 /// Crates whose name alone is a filter. Any other lone word is taken for a mistyped level.
 const TARGETS: [&str; 16] = [
@@ -46,25 +47,32 @@ fn filter(text: &str) -> Result<EnvFilter, String> {
     EnvFilter::try_new(directives.join(",")).map_err(|error| error.to_string())
 }
 
-/// Starts logging for this process.
-pub(crate) fn start(config: &LogConfig) -> Result<(), CliError> {
-    let filter = filter(&config.level).map_err(|error| {
+/// The filter of a configuration.
+pub(crate) fn configured_filter(config: &LogConfig) -> Result<EnvFilter, CliError> {
+    filter(&config.level).map_err(|error| {
         CliError::usage(
             format!("log.level {:?} is not a filter: {error}", config.level),
             "use a level (error, warn, info, debug, trace) or info,gossip=debug",
         )
-    })?;
+    })
+}
+
+/// Replaces the filter of this process.
+pub(crate) type FilterHandle = reload::Handle<EnvFilter, Registry>;
+
+/// Starts logging for this process.
+pub(crate) fn start(config: &LogConfig) -> Result<FilterHandle, CliError> {
+    let (filter, handle) = reload::Layer::new(configured_filter(config)?);
+    let registry = tracing_subscriber::registry().with(filter);
     // A line that cannot be written is lost. Telling so at the same place would be a panic.
-    let builder = tracing_subscriber::fmt()
-        .log_internal_errors(false)
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
+    let lines =
+        tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
     if config.format == "json" {
-        builder.json().init();
+        registry.with(lines.json()).init();
     } else {
-        builder.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).init();
+        registry.with(lines.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))).init();
     }
-    Ok(())
+    Ok(handle)
 }
 
 #[cfg(test)]

@@ -23,11 +23,12 @@ mod http;
 mod jobs;
 mod limits;
 mod logging;
+mod outdated;
 mod requests;
 mod startup;
 mod usage;
 
-use cli::args::{Cli, Command, RouteCommand};
+use cli::args::{Cli, Command, ConfigCommand, RouteCommand};
 use cli::{manual, verbs};
 use common::CliError;
 use std::process::ExitCode;
@@ -86,6 +87,7 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Status(args) => cli::status::run(&args).await,
         Command::Drain(args) => verbs::drain(&args).await,
         Command::Leave(args) => verbs::leave(&args).await,
+        Command::Reload(args) => cli::reload::run(&args).await,
         Command::Ticket(args) => verbs::ticket(&args).await,
         Command::Token(args) => verbs::token(&args).await,
         Command::Route { command: RouteCommand::Explain { request, client, json } } => {
@@ -107,7 +109,10 @@ async fn run(command: Command) -> Result<(), CliError> {
         #[cfg(feature = "lab")]
         Command::Sim(args) => lab::simulate(&args),
         Command::Pull { model } => engines::models::pull(model).await,
-        Command::Config => manual::config(),
+        Command::Config { command: None } => manual::config(),
+        Command::Config { command: Some(ConfigCommand::Check { file, node }) } => {
+            startup::reload::check(&config::NodeArgs { config: Some(file), ..*node })
+        }
         Command::Completions { shell } => manual::completions(shell),
         Command::Man { dir } => manual::man_pages(&dir),
     }

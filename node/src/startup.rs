@@ -4,52 +4,46 @@ mod base;
 mod compose;
 mod example;
 mod machines;
+pub(crate) mod reload;
 mod run;
 
 use crate::clock::Clock;
 use crate::cluster::membership::Membership;
 use crate::cluster::{admission, join};
-use crate::config::{Config, JoinArgs, NodeArgs};
+use crate::config::{JoinArgs, NodeArgs};
 use crate::data_dir::DataDir;
 use common::{CliError, entropy};
 use std::net::SocketAddr;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The salt root that `cluster.secret_file` stands for.
-fn secret(config: &Config) -> Result<Option<[u8; 32]>, CliError> {
-    let Some(file) = &config.cluster.secret_file else { return Ok(None) };
-    let wrong = |why: String| {
-        let help = "make it with `umask 077; openssl rand -hex 32 > FILE`, and keep a copy";
-        CliError::usage(format!("cluster.secret_file {}: {why}", file.display()), help)
-    };
-    let secret = common::files::read_secret(file).map_err(|error| wrong(error.to_string()))?;
-    crate::http::reread::check_owner_only(file, "the cluster's secret")?;
-    if secret.len() < 32 {
-        return Err(wrong("it has fewer than 32 characters".into()));
-    }
-    Ok(Some(blake3::derive_key("dynamo-node 2026-12 salt root", secret.as_bytes())))
+/// Comes first, because SIGHUP ends a process that does not listen to it.
+fn hangups() -> Result<Signal, CliError> {
+    signal(SignalKind::hangup()).map_err(CliError::bug)
 }
 
 async fn run(
     dir: DataDir,
     membership: Membership,
     peer: Option<(String, Vec<SocketAddr>)>,
+    hangups: Signal,
 ) -> Result<(), CliError> {
-    if secret(&dir.config)?.is_some_and(|secret| secret != membership.salt_root.1) {
+    if dir.config.cluster.secret()?.is_some_and(|secret| secret != membership.salt_root.1) {
         tracing::warn!(
             "this cluster was not created from cluster.secret_file, and goes on with its own secret; a \
              new cluster with that file will not find its objects"
         );
     }
-    run::run(dir, membership, peer).await
+    run::run(dir, membership, peer, hangups).await
 }
 
 /// `dynamo-node start`: founds a cluster, or goes on as the member the data folder says.
 pub(crate) async fn start(args: &NodeArgs) -> Result<(), CliError> {
-    let dir = DataDir::open(args)?;
+    let (hangups, dir) = (hangups()?, DataDir::open(args)?);
     let membership = match &dir.membership {
         Some(membership) => membership.clone(),
         None => {
-            let entropy = [entropy()?, entropy()?, secret(&dir.config)?.map_or_else(entropy, Ok)?];
+            let entropy =
+                [entropy()?, entropy()?, dir.config.cluster.secret()?.map_or_else(entropy, Ok)?];
             let membership = Membership::found(dir.node(), entropy);
             dir.save(&membership)?;
             tracing::info!(cluster = %membership.cluster(), "created a cluster");
@@ -57,12 +51,12 @@ pub(crate) async fn start(args: &NodeArgs) -> Result<(), CliError> {
         }
     };
     admission::offer_join(&dir, &membership)?;
-    run(dir, membership, None).await
+    run(dir, membership, None, hangups).await
 }
 
 /// `dynamo-node join`: asks a member to be admitted, or goes on as a member.
 pub(crate) async fn join(args: &JoinArgs) -> Result<(), CliError> {
-    let dir = DataDir::open(&args.node)?;
+    let (hangups, dir) = (hangups()?, DataDir::open(&args.node)?);
     // An issuer renews its own certificate.
     let valid =
         |known: &&Membership| Clock::unix() <= known.cert.expires || known.issuing().is_some();
@@ -96,5 +90,5 @@ pub(crate) async fn join(args: &JoinArgs) -> Result<(), CliError> {
             membership
         }
     };
-    run(dir, membership, Some((args.peer.clone(), addresses))).await
+    run(dir, membership, Some((args.peer.clone(), addresses)), hangups).await
 }

@@ -196,3 +196,17 @@ fn read_until(pool: &Arc<Pool>, newest: &AtomicU32, done: &AtomicBool) {
         }
     }
 }
+
+#[test]
+fn a_discarded_slot_takes_no_memory_and_one_in_use_is_kept() {
+    let pool = Pool::new(3 * PAGE, 2).unwrap();
+    let resident =
+        || rustix::fs::fstat(pool.share(true).unwrap()).unwrap().st_blocks as usize * 512;
+    (0..2).for_each(|slot| pool.writer(slot, 1).unwrap().fill(7));
+    let reader = pool.reader(1, 1).unwrap();
+    pool.discard(0).unwrap();
+    assert!(pool.discard(1).is_err());
+    assert_eq!(resident(), 3 * PAGE);
+    assert!(reader.iter().all(|byte| *byte == 7));
+    assert!(pool.reader(0, 1).unwrap().iter().all(|byte| *byte == 0));
+}

@@ -43,6 +43,14 @@ impl Config {
         (!folder.is_empty() && !folder.contains("://")).then_some(folder)
     }
 
+    /// What is wrong with it. Nothing is sent or created.
+    pub fn check(&self) -> Result<(), String> {
+        match self.url.is_empty() || self.folder().is_some() && self.keep_days > 0 {
+            true => Ok(()),
+            false => self.client().map(drop).map_err(|error| error.to_string()),
+        }
+    }
+
     /// The store and the path in it. Nothing is sent yet.
     pub(crate) fn client(&self) -> Result<Opened, Box<dyn std::error::Error>> {
         if self.keep_days == 0 {

@@ -1,5 +1,6 @@
 //! What the disk says of itself: the blocks it holds, and that it fails.
 
+use super::Disk;
 use crate::durable;
 use crate::messages::Out;
 use crate::retain::Owner;
@@ -8,6 +9,7 @@ use crate::tier::{NewBlock, Registered};
 use protocol::block::SlotId;
 use protocol::disk::{DiskBlock, DiskEvent, DiskOp};
 use protocol::hash::GRANULE;
+use protocol::kv::Blocks;
 use protocol::time::{Span, Time};
 use std::sync::Arc;
 
@@ -30,14 +32,34 @@ impl Store {
             DiskEvent::Written { op, durable } => self.written(now, op, durable, out),
             DiskEvent::Read { op, result } => self.disk_read(op, result, out),
             DiskEvent::Quarantined { reason: _ } => {
-                self.disk.online = false;
                 self.counters.nvme_quarantined += 1;
-                self.fail_reads(out);
-                self.fail_writes(out);
-                self.disk.tier.reset(out);
-                self.disk.keep_crossed();
+                self.lose_disk(out);
             }
         }
+    }
+
+    fn lose_disk(&mut self, out: &mut Vec<Out>) {
+        self.disk.online = false;
+        self.fail_reads(out);
+        self.fail_writes(out);
+        self.disk.tier.reset(out);
+        self.disk.keep_crossed();
+    }
+
+    /// The NVMe tier has ended and answers nothing more. The next has so many slots, and has missed these purges.
+    pub(crate) fn replace_disk(&mut self, slots: u32, purged: &[Blocks], out: &mut Vec<Out>) {
+        if self.disk.tier.limit() > 0 {
+            self.lose_disk(out);
+        }
+        while let Some(op) = self.disk.crossed.keys().next().copied() {
+            self.crossed(op, false, out);
+        }
+        let mut disk = Disk::new(slots, &self.limits, &self.retention);
+        if let Some(state) = self.engines.values().next() {
+            disk.tier = disk.tier.of(&state.spec.storage);
+        }
+        disk.purged.add(purged);
+        self.disk = disk;
     }
 
     /// A block of an earlier life. What cannot be used is forgotten on disk too.

@@ -15,6 +15,7 @@ mod orders;
 mod parts;
 mod prefetch;
 mod random;
+mod reconfigure;
 mod retention;
 mod staging;
 mod world;

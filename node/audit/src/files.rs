@@ -30,7 +30,7 @@ pub struct Page {
 pub(super) struct Log {
     dir: PathBuf,
     records: Arc<Records>,
-    keep: Duration,
+    pub(super) keep: Duration,
     head: Head,
     /// The file that is written and its length, and the lines that are not in it yet.
     file: (u64, u64),

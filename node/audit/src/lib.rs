@@ -35,6 +35,7 @@ type Read = (Option<u64>, oneshot::Sender<io::Result<Page>>);
 /// The running log. Dropping it writes the remaining events.
 pub struct Audit {
     reads: mpsc::SyncSender<Read>,
+    keep: Arc<Mutex<Duration>>,
     failure: Arc<Mutex<Option<String>>>,
     /// Declared after `reads`, whose end stops the thread.
     _writer: Thread,
@@ -65,6 +66,7 @@ struct Writer<E> {
     events: broadcast::Receiver<Timed<E>>,
     /// Events that were dropped and that the log does not mention yet.
     lost: u64,
+    keep: Arc<Mutex<Duration>>,
     failure: Arc<Mutex<Option<String>>>,
 }
 
@@ -92,6 +94,7 @@ impl<E: Serialize> Writer<E> {
             let read = reads.recv_timeout(SYNC_EVERY);
             let mut result = self.write();
             if trimmed.is_none_or(|at| at.elapsed() > TRIM_EVERY) {
+                self.log.keep = *self.keep.lock();
                 (result, trimmed) = (result.and_then(|()| self.log.trim()), Some(Instant::now()));
             }
             let failure = result.as_ref().err().map(|error| {
@@ -117,14 +120,21 @@ impl Audit {
         events: broadcast::Receiver<Timed<E>>,
     ) -> io::Result<Self> {
         let (log, failure) = (Log::open(dir, records, keep)?, Arc::<Mutex<_>>::default());
-        let writer = Writer { log, events, lost: 0, failure: failure.clone() };
+        let keep = Arc::new(Mutex::new(keep));
+        let writer = Writer { log, events, lost: 0, keep: keep.clone(), failure: failure.clone() };
         let (reads, asked) = mpsc::sync_channel(READS_MAX);
         let thread = std::thread::Builder::new().name("audit".into());
         Ok(Self {
             reads,
+            keep,
             failure,
             _writer: Thread(Some(thread.spawn(move || writer.run(&asked))?)),
         })
+    }
+
+    /// Changes how long entries are kept.
+    pub fn keep_for(&self, keep: Duration) {
+        *self.keep.lock() = keep;
     }
 
     /// Why the log cannot be written now, with the remedy.

@@ -48,6 +48,11 @@ impl CliError {
         &self.help
     }
 
+    /// What went wrong and the remedy, in one line.
+    pub fn line(&self) -> String {
+        format!("{}; {}", self.message, self.help)
+    }
+
     /// The exit code.
     pub fn code(&self) -> u8 {
         self.code

@@ -4,7 +4,7 @@ use crate::CliError;
 use clap::builder::{PathBufValueParser, StringValueParser, TypedValueParser};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
@@ -171,6 +171,28 @@ pub fn write_secret(path: &Path, secret: &str, replace: bool) -> Result<(), CliE
         .open(path)
         .map_err(fault)?;
     file.write_all(secret.as_bytes()).and_then(|()| file.write_all(b"\n")).map_err(fault)
+}
+
+/// Refuses a file of secrets that others than its owner may read; `what` says what it holds.
+pub fn check_owner_only(path: &Path, what: &str) -> Result<(), CliError> {
+    let at = path.display();
+    let found = std::fs::metadata(path).map(|data| (data.is_file(), data.permissions().mode()));
+    match found {
+        // A pipe would be waited for.
+        Ok((false, _)) => Err(CliError::new(
+            format!("{at} is not a regular file"),
+            format!("keep {what} in a file"),
+        )),
+        Ok((true, mode)) if mode & 0o077 == 0 => Ok(()),
+        Ok(_) => Err(CliError::new(
+            format!("other users can read {what} in {at}"),
+            format!("chmod 600 {at}"),
+        )),
+        Err(error) => Err(CliError::new(
+            format!("cannot read {what} in {}: {error}", shown(path)),
+            "check that the file exists and is readable",
+        )),
+    }
 }
 
 #[cfg(test)]

@@ -9,17 +9,31 @@ use protocol::prompt::{Prompt, Refusal, StreamItem};
 use protocol::time::Span;
 use std::sync::Arc;
 
+/// The kind of an engine that is loading; the quicker comes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Loading {
+    /// The embedded engine or the mock.
+    InProcess,
+    /// vLLM, SGLang or another server.
+    Server,
+}
+
 /// The cluster as the frontend sees it.
 pub trait Cluster: Send + Sync + 'static {
     /// The models that can be asked for now, here or on other nodes.
     fn models(&self) -> Arc<[ServedModel]>;
 
-    /// Whether a model of this name (or any, without one) is served by another node of which this
-    /// one has yet to fetch the tokenizer.
+    /// Whether a model of this name (or any, without one) may come soon: an engine here is loading, or this node
+    /// has yet to fetch the tokenizer from another.
     fn awaits(&self, model: Option<&str>) -> bool;
 
     /// Whether a request could be served now; otherwise why not, in words for people.
     fn readiness(&self) -> Result<(), String>;
+
+    /// What this node is loading, if no engine of the cluster serves meanwhile.
+    fn loading(&self) -> Option<Loading> {
+        None
+    }
 
     /// Says so if the cluster has other members and this node reaches none of them.
     fn isolation(&self) -> Option<String> {

@@ -125,7 +125,7 @@ impl ApiError {
         };
         let message = format!(
             "{asked} is not known here yet (known models: {served}): this node is still \
-             discovering its peers' models or fetching the tokenizer; retry in a second"
+             loading an engine, discovering its peers' models or fetching the tokenizer; retry in a second"
         );
         Self { retry_after: Some(1), ..Self::new(Kind::NoTarget, message) }
     }

@@ -127,6 +127,11 @@ impl Keys {
         Self(RwLock::new(Ring::Open(Arc::new(Tenant::new(&TenantId::local().0, 0, None)))))
     }
 
+    /// No key is valid.
+    pub fn closed() -> Self {
+        Self(RwLock::new(Ring::Keys(BTreeMap::new())))
+    }
+
     /// Only these tenants are served from now on. A tenant that was there goes on with what is
     /// left of an unchanged quota.
     ///

@@ -52,7 +52,7 @@ mod variables;
 mod volatile;
 mod weight;
 
-pub use cluster::{Cluster, Kept, RecordName, Served, ServedModel, Unkept, Want};
+pub use cluster::{Cluster, Kept, Loading, RecordName, Served, ServedModel, Unkept, Want};
 pub use explain::prompt_of;
 pub use format::{Format, UnknownFormat};
 pub use keys::{KEY_MIN, KeyError, Keys, TenantSpec};

@@ -5,7 +5,7 @@ use protocol::event::{
     MemberView, Seq, Snapshot,
 };
 use protocol::id::{Incarnation, NodeId};
-use protocol::plan::Announcement;
+use protocol::plan::{Announcement, Profile};
 use protocol::trust::{MemberCert, UnixTime};
 use protocol::wire::gossip::{Direct, Published};
 use protocol::wire::handshake::Mismatch;
@@ -26,6 +26,8 @@ pub enum In {
         /// True while it takes nothing new.
         draining: bool,
     },
+    /// This node's labels and the roles of its engines. Replaces the last profile.
+    Profile(Box<Profile>),
     /// This node has placed a prompt.
     Placed(Box<Announcement>),
     /// A direct stream to this node works now, either way.

@@ -137,6 +137,11 @@ impl Gossip {
         self.members.values().map(|member| member.replica.behind()).sum()
     }
 
+    /// Its settings. The intervals may be changed at any time.
+    pub fn config_mut(&mut self) -> &mut Config {
+        &mut self.config
+    }
+
     /// A random number below `n` (0 for 0).
     pub(crate) fn random(&mut self, n: u64) -> u64 {
         below(&mut self.rng, n)
@@ -266,6 +271,7 @@ impl Gossip {
             In::Report { engines, owed_bytes, blocks, draining } => {
                 self.report(now, Report { engines, owed_bytes, blocks, draining }, out);
             }
+            In::Profile(profile) => self.set_profile(*profile, out),
             In::Placed(announcement) => self.placed_here(*announcement),
             In::Connected(node) => self.connected(now, node, out),
             In::Disconnected(node) => self.disconnected(now, node, out),

@@ -73,6 +73,13 @@ impl Gossip {
         }
     }
 
+    pub(crate) fn set_profile(&mut self, profile: Profile, out: &mut Vec<Out>) {
+        if self.config.profile.as_ref() != Some(&profile) {
+            self.config.profile = Some(profile);
+            self.members.keys().for_each(|node| self.tell_profile(node, out));
+        }
+    }
+
     pub(crate) fn tell_profile(&self, to: &NodeId, out: &mut Vec<Out>) {
         if let Some(profile) = &self.config.profile
             && self.members.get(to).is_some_and(listens)

@@ -70,7 +70,7 @@ struct Late {
 }
 
 struct Shared {
-    params: Params,
+    params: ArcSwap<Params>,
     nodes: ArcSwap<BTreeMap<NodeId, Arc<Node>>>,
     flights: RwLock<Flights>,
     answers: RwLock<Answers>,
@@ -98,7 +98,7 @@ impl Loads {
     pub(crate) fn new(params: Params) -> Self {
         Self {
             shared: Arc::new(Shared {
-                params,
+                params: ArcSwap::from_pointee(params),
                 nodes: ArcSwap::default(),
                 flights: RwLock::default(),
                 answers: RwLock::default(),
@@ -111,8 +111,13 @@ impl Loads {
     }
 
     /// Weights and defaults.
-    pub fn params(&self) -> &Params {
-        &self.shared.params
+    pub fn params(&self) -> Params {
+        **self.shared.params.load()
+    }
+
+    /// For all later placements.
+    pub fn set_params(&self, params: Params) {
+        self.shared.params.store(Arc::new(params));
     }
 
     /// All members known, by id.

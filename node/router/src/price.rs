@@ -119,7 +119,7 @@ pub fn price<'a>(
     let granules =
         granules(query.prefix.get(..query.tokens as usize / GRANULE).unwrap_or(query.prefix));
     let (board, nodes, params) =
-        (Board::new(index, loads, query, &granules, now), loads.nodes(), loads.params());
+        (Board::new(index, loads, query, &granules, now), loads.nodes(), &loads.params());
     let site = nodes.get(&query.me).map_or("", |node| node.site());
     let doubted = loads.doubted(now);
     let lends = |node: &Node| {

@@ -454,7 +454,7 @@ impl World {
             Delivery::Fetch(op) => self.mail(h, Mail::Fetch(Box::new(op))),
             Delivery::CancelFetch(op) => self.mail(h, Mail::CancelFetch(op)),
             Delivery::Disk(op) => self.mail(h, Mail::Disk(Box::new(op))),
-            Delivery::Upload(_) | Delivery::Done(..) => {}
+            Delivery::Discard(..) | Delivery::Upload(_) | Delivery::Done(..) => {}
             Delivery::Granted(grant) => self.mail(h, Mail::Granted(Box::new(grant))),
             Delivery::Refused(lease, refusal) => self.mail(h, Mail::Refused(lease, refusal)),
             Delivery::ReadGranted { read, blocks } => self.mail(h, Mail::ReadGranted(read, blocks)),

@@ -3,7 +3,8 @@
 
 use crate::actors::dispatch::Dispatcher;
 use crate::actors::machine::{Driver, Message};
-use crate::actors::messages::{BlockCall, BlockMessage};
+use crate::actors::messages::{BlockCall, BlockMessage, OpenDisk};
+use crate::blocks::pools::Pools;
 use crate::engines::table::Engines;
 use kvstore::{In, Stores};
 use protocol::block::{StorageId, Tier};
@@ -33,6 +34,7 @@ pub(crate) struct BlockManager;
 pub(crate) struct State {
     pub(crate) stores: Driver<Stores>,
     pub(crate) disks: BTreeMap<StorageId, Arc<NvmeTier>>,
+    pub(crate) pools: Arc<Pools>,
     pub(crate) engines: Arc<Engines>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) callers: Callers,
@@ -101,9 +103,45 @@ impl State {
             BlockCall::Disks(caller) => {
                 return drop(caller.send(self.disks.values().cloned().collect()));
             }
+            BlockCall::Configure(configs, caller) => {
+                let done =
+                    self.stores.change(|stores, now, out| stores.configure(now, configs, out));
+                return drop(caller.send(done));
+            }
+            BlockCall::TakeDisk(storage, caller) => {
+                return drop(caller.send(self.disks.remove(&storage)));
+            }
+            BlockCall::SetDisk(storage, disk) => return self.set_disk(storage, disk),
         };
         self.stores.input(input);
     }
+
+    fn set_disk(&mut self, storage: StorageId, disk: Option<OpenDisk>) {
+        let (slots, purged) =
+            disk.as_ref().map_or((0, &[][..]), |it| (it.tier.slots(), &it.purged));
+        self.stores.change(|stores, _, out| stores.replace_disk(storage, slots, purged, out));
+        let Some(OpenDisk { tier, first, .. }) = disk else { return };
+        self.disks.insert(storage, tier);
+        first.into_iter().for_each(|event| self.stores.input(disk_input(storage, event)));
+    }
+}
+
+fn disk_input(storage: StorageId, event: DiskEvent) -> In {
+    match &event {
+        DiskEvent::Found(blocks) => tracing::info!(blocks = blocks.len(), "NVMe tier in use"),
+        DiskEvent::Quarantined { reason } => {
+            tracing::error!(
+                reason,
+                "the NVMe tier cannot be used; the node continues without it and will retry: \
+                 repair or free up the disk of nvme.dir, or move the folder `nvme` away"
+            );
+        }
+        DiskEvent::Read { result: DiskRead::Corrupt, .. } => {
+            tracing::warn!("a block on NVMe does not match its signed digest; it was dropped");
+        }
+        DiskEvent::Read { .. } | DiskEvent::Written { .. } => {}
+    }
+    In::Disk(storage, event)
 }
 
 impl Actor for BlockManager {
@@ -138,7 +176,7 @@ impl Actor for BlockManager {
         if let Some(call) = state.stores.handle(message) {
             state.call(call);
         }
-        let State { stores, disks, engines, dispatcher, callers } = state;
+        let State { stores, disks, pools, engines, dispatcher, callers } = state;
         dispatcher.dispatch(stores.finish(&me).map(Effect::Store), |delivery| match delivery {
             Delivery::Engine(id, op) => {
                 if let Some(instance) = engines.instance(id) {
@@ -150,6 +188,7 @@ impl Actor for BlockManager {
                     tier.submit(op);
                 }
             }
+            Delivery::Discard(storage, slots) => pools.discard(storage, &slots),
             answer => {
                 if let Some(input) = callers.answer(answer) {
                     let _ = me.cast(Message::Input(input, None));
@@ -189,12 +228,12 @@ impl BlockManagerRef {
         call: impl FnOnce(oneshot::Sender<T>) -> BlockCall,
     ) -> oneshot::Receiver<T> {
         let (caller, answer) = oneshot::channel();
-        let _ = self.0.cast(Message::Call(call(caller)));
+        self.tell(call(caller));
         answer
     }
 
-    pub(crate) fn release(&self, lease: LeaseId) {
-        let _ = self.0.cast(Message::Call(BlockCall::Release(lease)));
+    pub(crate) fn tell(&self, call: BlockCall) {
+        let _ = self.0.cast(Message::Call(call));
     }
 
     /// Waits for the result of an order or a purge.
@@ -229,40 +268,15 @@ impl BlockManagerRef {
         held
     }
 
-    /// Passes on an NVMe tier's events until it is gone. Those so far, which list what it holds, are sent at
-    /// once, ahead of the first request.
-    pub(crate) fn follow_disk(
-        &self,
+    /// Passes on an NVMe tier's events until it has ended.
+    pub(crate) async fn follow_disk(
+        self,
         storage: StorageId,
         mut events: mpsc::UnboundedReceiver<DiskEvent>,
     ) {
-        while let Ok(event) = events.try_recv() {
-            self.disk_event(storage, event);
+        while let Some(event) = events.recv().await {
+            self.send(disk_input(storage, event));
         }
-        let me = self.clone();
-        tokio::spawn(async move {
-            while let Some(event) = events.recv().await {
-                me.disk_event(storage, event);
-            }
-        });
-    }
-
-    fn disk_event(&self, storage: StorageId, event: DiskEvent) {
-        match &event {
-            DiskEvent::Found(blocks) => tracing::info!(blocks = blocks.len(), "NVMe tier in use"),
-            DiskEvent::Quarantined { reason } => {
-                tracing::error!(
-                    reason,
-                    "the NVMe tier cannot be used; the node continues without it and will retry: \
-                 repair or free up the disk of nvme.dir, or move the folder `nvme` away"
-                );
-            }
-            DiskEvent::Read { result: DiskRead::Corrupt, .. } => {
-                tracing::warn!("a block on NVMe does not match its signed digest; it was dropped");
-            }
-            DiskEvent::Read { .. } | DiskEvent::Written { .. } => {}
-        }
-        self.send(In::Disk(storage, event));
     }
 
     /// Waits until all blocks are written to NVMe and the bucket; false if that takes too long.

@@ -5,6 +5,7 @@ use crate::actors::messages::{
     BlockMessage, FrontendMessage, GossipMessage, RecordsMessage, RouterMessage, TransferMessage,
 };
 use crate::cluster::network;
+use crate::config::GossipConfig;
 use ractor::ActorRef;
 use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc};
 use wiring::{Delivery, Effect, Input};
@@ -54,6 +55,12 @@ impl Dispatcher {
         }
     }
 
+    pub(crate) fn configure_gossip(&self, intervals: GossipConfig) {
+        if let Some(to) = self.mailboxes.get() {
+            let _ = to.gossip.cast(Message::Call(intervals));
+        }
+    }
+
     pub(crate) fn to_transfer_agent(&self, message: TransferMessage) {
         drop(self.mailboxes.get().map(|to| to.transfer_agent.cast(message)));
     }
@@ -98,6 +105,7 @@ impl Dispatcher {
                 // Of the block manager.
                 | Delivery::Engine(..)
                 | Delivery::Disk(_)
+                | Delivery::Discard(..)
                 | Delivery::Done(..)
                 | Delivery::Granted(_)
                 | Delivery::Refused(..)

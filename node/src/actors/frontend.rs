@@ -4,26 +4,33 @@ use crate::actors::messages::FrontendMessage;
 use crate::clock::Clock;
 use crate::cluster::heartbeat::Reporter;
 use crate::drain::DrainState;
-use crate::http::Listeners;
+use crate::events::Events;
+use crate::http::{Listeners, Served};
 use crate::jobs::Jobs;
+use crate::outdated::Outdated;
 use protocol::time::Span;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::AbortHandle;
 use wiring::drain::{Drain, Out};
+
+/// Polling interval for the files of the API keys and the certificate.
+const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Frontend;
 
 pub(crate) struct State {
     /// Until they are served.
     listeners: Option<Listeners>,
-    /// Longest wait for requests when the node stops.
-    drain_within: Span,
+    served: Option<Served>,
+    outdated: Outdated,
     drain: Arc<DrainState>,
     /// Set once the node is stopping.
     leaving: Option<Drain>,
     timer: Option<AbortHandle>,
     reporter: Arc<Reporter>,
+    events: Events,
     jobs: Jobs,
     clock: Clock,
 }
@@ -31,13 +38,15 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn new(
         listeners: Listeners,
-        drain_within: Span,
+        outdated: Outdated,
         reporter: Arc<Reporter>,
+        events: Events,
         jobs: Jobs,
         clock: Clock,
     ) -> Self {
         let (listeners, drain) = (Some(listeners), reporter.drain.clone());
-        Self { listeners, drain_within, drain, leaving: None, timer: None, reporter, jobs, clock }
+        let (served, leaving, timer) = Default::default();
+        Self { listeners, served, outdated, drain, leaving, timer, reporter, events, jobs, clock }
     }
 
     async fn set_draining(&self, on: bool) {
@@ -83,12 +92,24 @@ impl Actor for Frontend {
         message: Self::Msg,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        let mut out = Vec::new();
+        let (config, mut out) = (state.reporter.config.load_full(), Vec::new());
         match message {
             FrontendMessage::Serve(routes) => {
                 if let Some(listeners) = state.listeners.take() {
-                    listeners.serve(routes, &state.drain, &state.jobs);
+                    state.served = Some(listeners.serve(
+                        routes,
+                        config.http.clone(),
+                        &state.drain,
+                        &state.jobs,
+                    ));
+                    me.send_interval(REFRESH_EVERY, || FrontendMessage::Refresh(None));
                 }
+            }
+            FrontendMessage::Refresh(reply) => {
+                if let Some(served) = &mut state.served {
+                    served.refresh(&config.http, &state.outdated, &state.events);
+                }
+                let _ = reply.map(|reply| reply.send(()));
             }
             FrontendMessage::SetDraining(on, reply) => {
                 let possible = on || state.leaving.is_none();
@@ -99,8 +120,8 @@ impl Actor for Frontend {
             }
             FrontendMessage::Leave { for_good } => {
                 state.set_draining(true).await;
-                let drain =
-                    state.leaving.get_or_insert(Drain::new(state.clock.now(), state.drain_within));
+                let within = Span::secs(config.node.drain_s.into());
+                let drain = state.leaving.get_or_insert(Drain::new(state.clock.now(), within));
                 if for_good {
                     drain.withdraw();
                 }

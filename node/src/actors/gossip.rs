@@ -66,7 +66,9 @@ impl Actor for Gossip {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         let State { gossip, dispatcher, membership, .. } = state;
-        gossip.handle(message);
+        if let Some(intervals) = gossip.handle(message) {
+            intervals.apply(gossip.machine.config_mut());
+        }
         dispatcher.dispatch(gossip.finish(&me).map(Effect::Gossip), |delivery| {
             drop(membership_event(dispatcher, delivery).map(|event| membership.send(event)));
         });

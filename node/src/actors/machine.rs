@@ -37,6 +37,14 @@ impl<M: Machine<In: Send + 'static>> Driver<M> {
         self.machine.handle(self.clock.now(), input, &mut self.outbox);
     }
 
+    /// Calls a method of the machine that has effects.
+    pub(crate) fn change<T>(
+        &mut self,
+        change: impl FnOnce(&mut M, Time, &mut Vec<M::Out>) -> T,
+    ) -> T {
+        change(&mut self.machine, self.clock.now(), &mut self.outbox)
+    }
+
     /// Handles a message, or returns it if it is a call.
     pub(crate) fn handle<Call>(&mut self, message: Message<M::In, Call>) -> Option<Call> {
         match message {

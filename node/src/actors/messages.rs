@@ -1,7 +1,10 @@
 //! The messages of the actors.
 
 use crate::actors::machine::Message;
+use crate::config::GossipConfig;
 use axum::Router;
+use protocol::block::StorageId;
+use protocol::disk::DiskEvent;
 use protocol::event::{Contact, MemberState, MemberView};
 use protocol::id::{Incarnation, NodeId};
 use protocol::kv::{Blocks, Done, Order};
@@ -13,7 +16,7 @@ use std::sync::Arc;
 use tiers::nvme::NvmeTier;
 use tokio::sync::oneshot::Sender as Reply;
 
-pub(crate) type GossipMessage = Message<gossip::In, Infallible>;
+pub(crate) type GossipMessage = Message<gossip::In, GossipConfig>;
 pub(crate) type RouterMessage = Message<router::In, Infallible>;
 pub(crate) type BlockMessage = Message<kvstore::In, BlockCall>;
 pub(crate) type RecordsMessage = Message<state::In, RecordsCall>;
@@ -21,6 +24,8 @@ pub(crate) type RecordsMessage = Message<state::In, RecordsCall>;
 pub(crate) enum FrontendMessage {
     /// Begin to accept connections.
     Serve(Routes),
+    /// Read the API keys and the certificate again, and take over the configuration in force.
+    Refresh(Option<Reply<()>>),
     /// Begin or cancel a drain. The reply is false if the node is stopping, which cannot be cancelled.
     SetDraining(bool, Reply<bool>),
     /// Drain and stop. The others keep looking for this node unless it leaves for good.
@@ -34,6 +39,7 @@ pub(crate) enum FrontendMessage {
 }
 
 /// What the listeners serve.
+#[derive(Clone)]
 pub(crate) struct Routes {
     pub(crate) cluster: Arc<dyn frontend::Cluster>,
     pub(crate) admin: Router,
@@ -52,6 +58,20 @@ pub(crate) enum BlockCall {
     Purge(Vec<Blocks>, u64, Reply<Done>),
     Stats(Reply<Vec<kvstore::Stats>>),
     Disks(Reply<Vec<Arc<NvmeTier>>>),
+    /// Have a store for each of these, and no other.
+    Configure(Vec<kvstore::Config>, Reply<Result<(), kvstore::ConfigError>>),
+    /// Give a store's NVMe tier away to be closed. Its operations count as running until [`Self::SetDisk`].
+    TakeDisk(StorageId, Reply<Option<Arc<NvmeTier>>>),
+    SetDisk(StorageId, Option<OpenDisk>),
+}
+
+/// An NVMe tier that has just been opened.
+pub(crate) struct OpenDisk {
+    pub(crate) tier: Arc<NvmeTier>,
+    /// The purges that it has missed.
+    pub(crate) purged: Vec<Blocks>,
+    /// What it holds, or why it fails.
+    pub(crate) first: Option<DiskEvent>,
 }
 
 pub(crate) enum TransferMessage {

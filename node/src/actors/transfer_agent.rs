@@ -27,8 +27,7 @@ pub(crate) struct State {
 impl State {
     fn fetch(&mut self, op: FetchOp) {
         let (requests, local) = (&self.services.requests, &self.services.requests.local);
-        let pool =
-            op.blocks.first().and_then(|(key, _)| self.services.dram.get(&key.storage)).cloned();
+        let pool = op.blocks.first().and_then(|(key, _)| local.pools.get(key.storage));
         let bucket = local.bucket.clone().filter(|_| op.from == protocol::kv::BUCKET);
         let (peers, purges, deadline) =
             (self.peers.clone(), requests.purges.clone(), local.clock.instant(op.deadline));
@@ -48,8 +47,7 @@ impl State {
     /// The block manager bounds the number of uploads. They go on while the node stops, which waits for them.
     fn upload(&self, upload: kvstore::Upload) {
         let local = &self.services.requests.local;
-        let target =
-            local.bucket.clone().zip(self.services.dram.get(&upload.block.key.storage).cloned());
+        let target = local.bucket.clone().zip(local.pools.get(upload.block.key.storage));
         let block_manager = local.block_manager.clone();
         tokio::spawn(async move {
             let op = upload.op;

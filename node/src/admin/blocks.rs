@@ -9,6 +9,7 @@ use crate::blocks::bucket::Bucket;
 use crate::blocks::orders::Orders;
 use crate::blocks::purges::Purges;
 use crate::cluster::peers::Answers;
+use crate::config::LiveConfig;
 use crate::events::{Event, Events};
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, Uri};
@@ -27,8 +28,7 @@ pub(crate) struct BlockRoutes {
     pub(crate) purges: Arc<Purges>,
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) events: Events,
-    /// Whether the node has API keys, and so tenants.
-    pub(crate) has_keys: bool,
+    pub(crate) config: LiveConfig,
 }
 
 type Parts = State<Arc<BlockRoutes>>;
@@ -51,7 +51,9 @@ impl BlockRoutes {
                 Err("a tenant's name has 1 to 64 characters")
             }
             Some(name) => Ok(TenantId(name.clone())),
-            None if self.has_keys => Err("this node has API keys, so name the tenant too"),
+            None if self.config.load().http.keys.is_some() => {
+                Err("this node has API keys, so name the tenant too")
+            }
             None => Ok(TenantId::local()),
         };
         Ok(Some(match (&which.tenant, &which.session, &which.prefix, &which.producer) {

@@ -5,7 +5,6 @@ use crate::requests::attempt::Local;
 use crate::requests::view::View;
 use axum::Json;
 use axum::extract::State;
-use frontend::VolatileLines;
 use serde::Serialize;
 use serde_json::Value;
 use std::sync::Arc;
@@ -18,9 +17,10 @@ pub(crate) struct Explained {
 }
 
 pub(crate) async fn serve(
-    State((view, volatile_lines)): State<(Arc<View>, VolatileLines)>,
+    State(view): State<Arc<View>>,
     Json(body): Json<Value>,
 ) -> Answer<Explained> {
+    let volatile_lines = view.requests.config.load().http.volatile_lines.clone();
     let (prompt, want) = frontend::prompt_of(view.clone(), body, volatile_lines).await?;
     let route = view.requests.route(&prompt, want).await.map_err(|why| why.to_string())?;
     let Local { context, clock, .. } = &*view.requests.local;

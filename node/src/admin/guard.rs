@@ -1,5 +1,6 @@
 //! What all admin routes share: who may call them, how a body is read, and the form of errors.
 
+use crate::config::LiveConfig;
 use crate::events::{Event, Events};
 use crate::http::access::is_local_program;
 use axum::Json;
@@ -37,12 +38,12 @@ impl IntoResponse for Problem {
 
 /// Reads a body as a file is read, within the API's limit.
 pub(crate) async fn read_body(
-    State(max_mib): State<u32>,
+    State(config): State<LiveConfig>,
     request: Request,
     next: Next,
 ) -> Response {
     // Release 7366b15 took 2 MiB here, whatever the setting.
-    let mib = max_mib.max(2);
+    let mib = config.load().http.max_body_mib.max(2);
     let (head, body) = request.into_parts();
     let Ok(bytes) = axum::body::to_bytes(body, (mib as usize) << 20).await else {
         let why = format!("the request body is over the limit of {mib} MiB (http.max_body_mib)");

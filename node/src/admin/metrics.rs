@@ -110,7 +110,7 @@ fn engines(registry: &mut Registry, engines: &Engines) {
     let running = queues.iter().map(|queue| queue.running).sum();
     gauge(registry, "running_requests", "Requests that hold a batch slot on this node", running);
     gauge(registry, "engines_up", "Engines of this node that are up", queues.len() as u64);
-    let deaths = engines.all().iter().map(|engine| engine.deaths).sum();
+    let deaths = engines.all().values().map(|engine| engine.deaths).sum();
     counter(registry, "engine_deaths", "Times that an engine of this node died or hung", deaths);
 }
 
@@ -382,13 +382,16 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> impl IntoRespo
     let (entry, local) = (&sources.requests, &sources.requests.local);
     let mut registry = Registry::with_prefix(PREFIX);
     requests(&mut registry, &entry.tally);
-    let fallbacks = entry.python.as_ref().map_or(0, policy::Policy::fallbacks);
+    let fallbacks = entry.python.load().as_deref().map_or(0, policy::Policy::fallbacks);
     counter(
         &mut registry,
         "policy_fallbacks",
         "Requests that the Python policy did not place in time",
         fallbacks,
     );
+    let outdated = sources.outdated.all().map(|(part, warning)| (part, warning.is_some().into()));
+    let help = "1 if what the node runs with differs from its files";
+    labelled(&mut registry, "config_outdated", help, "part", outdated);
     members(&mut registry, &local.members);
     paths(&mut registry, &entry.transfer.paths());
     engines(&mut registry, &local.engines);

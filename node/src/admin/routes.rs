@@ -4,12 +4,12 @@ use crate::actors::messages::{FrontendMessage, Routes};
 use crate::admin::blocks::BlockRoutes;
 use crate::admin::guard::{self, Answer, Guard, Problem};
 use crate::admin::status::Sources;
-use crate::admin::types::{Ticket, Token, TokenRequest};
+use crate::admin::types::{Reloaded, Ticket, Token, TokenRequest};
 use crate::admin::{blocks, explain, metrics, status, usage};
 use crate::blocks::removals::Removals;
 use crate::cluster::admission::issue_token;
 use crate::cluster::members::Members;
-use crate::config::Config;
+use crate::outdated::Outdated;
 use crate::requests::view::View;
 use audit::{Audit, Page};
 use axum::extract::{DefaultBodyLimit, Query, State};
@@ -17,11 +17,15 @@ use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use common::CliError;
 use ractor::ActorRef;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
+
+/// Who waits for a reload.
+pub(crate) type ReloadCall = oneshot::Sender<Result<Reloaded, CliError>>;
 
 /// The parts that the routes use; each route gets its own.
 pub(crate) struct Parts {
@@ -30,13 +34,13 @@ pub(crate) struct Parts {
     pub(crate) audit: Arc<Audit>,
     pub(crate) removals: Arc<Removals>,
     pub(crate) frontend: ActorRef<FrontendMessage>,
-    pub(crate) engine_warnings: Vec<String>,
+    pub(crate) reloads: mpsc::Sender<ReloadCall>,
+    pub(crate) outdated: Outdated,
 }
 
-pub(crate) fn routes(parts: Parts, config: &Config) -> Routes {
-    let Parts { admin_key, view, audit: log, removals, frontend, engine_warnings } = parts;
-    let (requests, records, gossip_batch_ms) =
-        (view.requests.clone(), view.records.clone(), config.gossip.batch_ms);
+pub(crate) fn routes(parts: Parts) -> Routes {
+    let Parts { admin_key, view, audit: log, removals, frontend, reloads, outdated } = parts;
+    let (requests, records) = (view.requests.clone(), view.records.clone());
     let guard = Guard { key: blake3::hash(admin_key.as_bytes()), events: requests.events.clone() };
     let guard = from_fn_with_state(Arc::new(guard), guard::guard);
     let blocks = BlockRoutes {
@@ -44,27 +48,23 @@ pub(crate) fn routes(parts: Parts, config: &Config) -> Routes {
         purges: requests.purges.clone(),
         bucket: requests.local.bucket.clone(),
         events: requests.events.clone(),
-        has_keys: config.http.keys.is_some(),
+        config: requests.config.clone(),
     };
-    let sources =
-        Arc::new(Sources { requests, records, audit: log, engine_warnings, gossip_batch_ms });
-    let (members, volatile_lines) =
-        (&sources.requests.local.members, config.http.volatile_lines.clone());
+    let sources = Arc::new(Sources { requests, records, audit: log, outdated });
+    let members = &sources.requests.local.members;
     let admin = Router::new()
         .route("/admin/v1/status", get(status::serve).with_state(sources.clone()))
         .route("/admin/v1/ticket", get(ticket).with_state(members.clone()))
         .route("/admin/v1/token", post(token).with_state(members.clone()))
-        .route(
-            "/admin/v1/route/explain",
-            post(explain::serve).with_state((view.clone(), volatile_lines)),
-        )
+        .route("/admin/v1/route/explain", post(explain::serve).with_state(view.clone()))
         .route("/admin/v1/drain", post(drain).delete(cancel_drain).with_state(frontend.clone()))
         .route("/admin/v1/leave", post(leave).with_state(frontend))
+        .route("/admin/v1/reload", post(reload).with_state(reloads))
         .route("/admin/v1/audit", get(audit).with_state((sources.audit.clone(), removals)))
         .route("/admin/v1/usage", get(usage::serve).with_state(sources.requests.usage.clone()))
         .merge(blocks::routes(blocks))
         .route_layer(DefaultBodyLimit::disable())
-        .route_layer(from_fn_with_state(config.http.max_body_mib, guard::read_body))
+        .route_layer(from_fn_with_state(sources.requests.config.clone(), guard::read_body))
         .route_layer(guard.clone());
     let metrics = Router::new().route("/metrics", get(metrics::serve)).with_state(sources);
     Routes { cluster: view, admin, metrics: [metrics.clone(), metrics.route_layer(guard)] }
@@ -139,4 +139,14 @@ struct Leaving {
 async fn leave(State(frontend): State<ActorRef<FrontendMessage>>) -> Json<Leaving> {
     let _ = frontend.cast(FrontendMessage::Leave { for_good: true });
     Json(Leaving { leaving: true })
+}
+
+async fn reload(State(reloads): State<mpsc::Sender<ReloadCall>>) -> Answer<Reloaded> {
+    let (reply, outcome) = oneshot::channel();
+    let _ = reloads.send(reply).await;
+    match outcome.await {
+        Ok(Ok(reloaded)) => Ok(Json(reloaded)),
+        Ok(Err(error)) => Err(Problem(StatusCode::UNPROCESSABLE_ENTITY, error.line())),
+        Err(_) => Err(Problem(StatusCode::CONFLICT, "this node is stopping".into())),
+    }
 }

@@ -2,7 +2,8 @@
 
 use crate::actors::records::RecordsRef;
 use crate::admin::types::{self, Status};
-use crate::engines::table::Supervised;
+use crate::engines::table::{Phase, Supervised};
+use crate::outdated::Outdated;
 use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
 use audit::Audit;
@@ -25,9 +26,7 @@ pub(crate) struct Sources {
     pub(crate) requests: Arc<Requests>,
     pub(crate) records: RecordsRef,
     pub(crate) audit: Arc<Audit>,
-    /// Why engines of the configuration did not start, and what the others cannot do.
-    pub(crate) engine_warnings: Vec<String>,
-    pub(crate) gossip_batch_ms: u64,
+    pub(crate) outdated: Outdated,
 }
 
 impl Sources {
@@ -110,15 +109,17 @@ fn member(view: &MemberView, paths: &[PathStats]) -> types::Member {
     }
 }
 
-fn engine(Supervised { spec, instance, deaths, failure }: Supervised) -> types::Engine {
+fn engine(engine: &Supervised) -> types::Engine {
+    let Supervised { instance, deaths, failure, .. } = engine;
     let details = instance.as_ref().and_then(|it| serde_json::from_value(it.engine.details()).ok());
-    types::Engine {
-        name: format!("{}/{}", spec.kind, spec.engine.0),
-        state: if instance.is_some() { "up" } else { "down" }.into(),
-        deaths,
-        last_failure: failure,
-        ..details.unwrap_or_default()
-    }
+    let (state, last_failure) = match &engine.phase {
+        _ if engine.stop.is_cancelled() => ("stopping", None),
+        Phase::Failed(error) => ("failed", Some(error.line())),
+        _ if engine.is_loading() => ("loading", None),
+        _ => (if instance.is_some() { "up" } else { "down" }, failure.clone()),
+    };
+    let (name, state) = (engine.name(), state.into());
+    types::Engine { name, state, deaths: *deaths, last_failure, ..details.unwrap_or_default() }
 }
 
 fn nvme(status: NvmeStatus) -> types::Nvme {
@@ -157,7 +158,7 @@ fn records((held, _): (state::Stats, state::Counters)) -> types::Records {
 pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
     let (nvme, records) =
         (sources.disk().await.map(nvme), sources.records.stats().await.map(records));
-    let Local { members, engines, context, bucket, drain, .. } = &*sources.requests.local;
+    let Local { members, engines, context, pools, bucket, drain, .. } = &*sources.requests.local;
     let (paths, index, reach) =
         (sources.requests.transfer.paths(), context.index.stats(), members.reach.read().clone());
     let bucket = bucket.as_ref().map(|bucket| types::Bucket {
@@ -170,6 +171,8 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
     let work = drain.work(engines.attempts());
     let nodes = members.views.read().values().map(|view| member(view, &paths)).collect();
     let jobs = sources.requests.jobs.list().into_iter();
+    let all = engines.all();
+    let (failed_engines, engines) = all.values().map(engine).partition(|it| it.state == "failed");
     Json(Status {
         cluster: members.membership().cluster().to_string(),
         id: members.id.to_string(),
@@ -177,7 +180,8 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
         warnings: reach
             .warnings
             .into_iter()
-            .chain(sources.engine_warnings.clone())
+            .chain(all.values().flat_map(|engine| engine.warnings(pools)))
+            .chain(sources.outdated.all().filter_map(|(_, warning)| warning))
             .chain(failures)
             .collect(),
         wire: Some(types::Wire {
@@ -186,7 +190,8 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
             level: members.level.load(Ordering::Relaxed),
         }),
         nodes,
-        engines: engines.all().into_iter().map(engine).collect(),
+        engines,
+        failed_engines,
         drain: drain
             .is_on()
             .then_some(types::Remaining { running: work.attempts, relaying: work.earlier }),
@@ -196,7 +201,7 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
         index: types::Index {
             entries: index.entries,
             bytes: index.bytes,
-            lag_ms: sources.gossip_batch_ms,
+            lag_ms: sources.requests.config.load().gossip.batch_ms,
         },
         jobs: jobs.map(|(name, restarts)| types::Job { name, restarts }).collect(),
     })

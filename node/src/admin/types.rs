@@ -39,12 +39,23 @@ responses! {
         wire: Option<Wire>,
         nodes: Vec<Member>,
         engines: Vec<Engine>,
+        /// Those that did not start.
+        failed_engines: Vec<Engine>,
         drain: Option<Remaining>,
         nvme: Option<Nvme>,
         bucket: Option<Bucket>,
         records: Option<Records>,
         index: Index,
         jobs: Vec<Job>,
+    }
+
+    struct Reloaded {
+        /// Changed keys.
+        applied: Vec<String>,
+        need_restart: Vec<String>,
+        /// Names of engines.
+        starting: Vec<String>,
+        stopping: Vec<String>,
     }
 
     struct Wire {

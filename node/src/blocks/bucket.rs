@@ -65,6 +65,12 @@ fn span(duration: Duration) -> Span {
     Span::from_ms(duration.as_secs_f64() * 1e3)
 }
 
+pub(crate) fn unusable(why: impl std::fmt::Display) -> CliError {
+    let help = "give bucket.url as s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or a \
+        folder, and bucket.keep_days as 1 or more; `dynamo-node config` shows the options";
+    CliError::usage(format!("[bucket] cannot be used: {why}"), help)
+}
+
 impl Bucket {
     /// `None` if the configuration names none.
     pub(crate) fn open(
@@ -80,10 +86,7 @@ impl Bucket {
         let (membership, cluster) = (members.membership(), Cluster { members, purges });
         let store =
             bucket::Bucket::open(config, &membership.salt_root.1, Box::new(cluster.clone()));
-        let help = "give bucket.url as s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or a \
-            folder, and bucket.keep_days as 1 or more; `dynamo-node config` shows the options";
-        let store = store
-            .map_err(|why| CliError::usage(format!("[bucket] cannot be used: {why}"), help))?;
+        let store = store.map_err(unusable)?;
         let (price, purged) = Default::default();
         Ok(Some(Arc::new(Self { store, price, purged, cluster, records, events })))
     }

@@ -83,20 +83,11 @@ impl PurgeLog {
         positions.filter(|at| (**at as u64) < known).fold(0, |mark, at| mark ^ entries.all[*at].id)
     }
 
-    /// The purges that the block manager must apply before it hears what these tiers hold.
-    pub(crate) fn at_start<'a>(
-        &self,
-        tiers: impl Iterator<Item = &'a NvmeTier>,
-    ) -> Result<kvstore::In, CliError> {
-        let mut applied = self.count();
-        for tier in tiers {
-            applied = applied.min(get(&self.records, "purged", &folder(tier))?.unwrap_or(0));
-        }
-        let blocks = self.entries.lock().all[applied as usize..]
-            .iter()
-            .map(|it| it.blocks.clone())
-            .collect();
-        Ok(kvstore::In::Purge { call: 0, blocks, tombstones: self.count() })
+    /// The purges that may not have been applied to a tier's folder.
+    pub(crate) fn missed_by(&self, tier: &NvmeTier) -> Result<Vec<Blocks>, CliError> {
+        let applied: u64 = get(&self.records, "purged", &folder(tier))?.unwrap_or(0);
+        let entries = self.entries.lock();
+        Ok(entries.all.iter().skip(applied as usize).map(|it| it.blocks.clone()).collect())
     }
 
     /// Records that the first `count` purges are applied to a tier; false if that fails. Blocks.

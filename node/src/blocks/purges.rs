@@ -3,17 +3,21 @@
 //! that matches it at that moment.
 
 use crate::actors::block_manager::BlockManagerRef;
-use crate::actors::messages::BlockCall;
+use crate::actors::messages::{BlockCall, OpenDisk};
 use crate::blocks::purge_log::{PAGE, PurgeLog};
 use crate::clock::Clock;
 use crate::cluster::peers::{Answers, Peers};
 use crate::events::{Event, Events};
+use common::CliError;
 use parking_lot::Mutex;
+use protocol::block::StorageId;
+use protocol::disk::DiskEvent;
 use protocol::id::{Incarnation, NodeId};
 use protocol::kv::{Blocks, Call, Reply, Tombstone};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tiers::nvme::NvmeTier;
 
 /// Polling interval of the jobs.
 const POLL: Duration = Duration::from_millis(500);
@@ -45,6 +49,11 @@ impl Purges {
         block_manager: BlockManagerRef,
         events: Events,
     ) -> Self {
+        block_manager.send(kvstore::In::Purge {
+            call: 0,
+            blocks: Vec::new(),
+            tombstones: log.count(),
+        });
         let (progress, applying) = Default::default();
         Self { log, progress, applying, peers, block_manager, events }
     }
@@ -155,6 +164,24 @@ impl Purges {
             }
         };
         let _ = tokio::time::timeout(CATCH_UP_WITHIN, asked).await;
+    }
+
+    /// Gives the block manager an NVMe tier with the purges that it has missed, and lets no purge come between.
+    pub(crate) async fn add_disk(
+        &self,
+        storage: StorageId,
+        tier: Arc<NvmeTier>,
+        first: Option<DiskEvent>,
+    ) -> Result<(), CliError> {
+        let _one = self.applying.lock().await;
+        let purged = self.log.missed_by(&tier)?;
+        let missed = !purged.is_empty();
+        let disk = OpenDisk { tier: tier.clone(), purged, first };
+        self.block_manager.tell(BlockCall::SetDisk(storage, Some(disk)));
+        if missed && !self.block_manager.disks().await.is_empty() {
+            tokio::task::block_in_place(|| self.log.note_applied(&tier, self.log.count()));
+        }
+        Ok(())
     }
 
     /// Records that the first `count` purges are applied to all NVMe tiers; false if that fails for one.

@@ -65,7 +65,9 @@ fn catalog(own: bool) -> Catalog {
             3,
         )
     });
-    Catalog::new(own.into_iter().collect(), std::path::Path::new("/nonexistent"), false)
+    let catalog = Catalog::new(std::path::Path::new("/nonexistent"), false);
+    catalog.add(own.into_iter().collect(), 1, &BTreeMap::new());
+    catalog
 }
 
 fn names(catalog: &Catalog) -> Vec<(String, u32)> {
@@ -202,7 +204,7 @@ fn only_other_models_are_news() {
 #[test]
 fn other_nodes_get_what_they_need_by_name() {
     let catalog = catalog(true);
-    let bytes = catalog.blob(&catalog.own[0].card).unwrap();
+    let bytes = catalog.blob(&catalog.own.read()[0].card).unwrap();
     let card: ModelCard = protocol::wire::decode(&bytes).unwrap();
     assert_eq!(card.name, "own");
     assert_eq!(BlobDigest::of(&catalog.blob(&card.tokenizer).unwrap()), card.tokenizer);

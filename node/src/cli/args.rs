@@ -68,6 +68,9 @@ pub(crate) enum Command {
     Drain(DrainArgs),
     /// Make a node drain, leave the cluster and stop.
     Leave(ClientArgs),
+    /// Make a node read its configuration file again: it adds, changes and removes engines, applies the other
+    /// settings, and names those that need a restart. SIGHUP does the same.
+    Reload(StatusArgs),
     /// Print a ticket: addresses, cluster and issuer, nothing secret.
     Ticket(ClientArgs),
     /// Make a join token and write it to a file (mode 0600).
@@ -112,7 +115,11 @@ pub(crate) enum Command {
         model: Option<String>,
     },
     /// Print a configuration file that documents every key and its default.
-    Config,
+    Config {
+        /// What to do instead.
+        #[command(subcommand)]
+        command: Option<ConfigCommand>,
+    },
     /// Print the completion script for a shell.
     Completions {
         /// The shell.
@@ -123,6 +130,21 @@ pub(crate) enum Command {
         /// The folder, for example ~/.local/share/man/man1.
         #[arg(value_parser = path_argument())]
         dir: PathBuf,
+    },
+}
+
+/// Commands on a configuration file.
+#[derive(Subcommand, Debug)]
+pub(crate) enum ConfigCommand {
+    /// Check a configuration file and the files that it names. Needs no running node and changes nothing.
+    #[command(mut_arg("config", |arg| arg.hide(true)))]
+    Check {
+        /// The configuration file.
+        #[arg(value_parser = path_argument())]
+        file: PathBuf,
+        /// The flags that the node starts with.
+        #[command(flatten)]
+        node: Box<NodeArgs>,
     },
 }
 

@@ -66,7 +66,9 @@ pub(crate) async fn send(
     url.set_query(query);
     let node = url.origin().ascii_serialization();
     let client = common::http::with_key(args.admin_key_file.as_deref())?;
-    let mut request = client.request(method, url).timeout(Duration::from_secs(10));
+    // A reload waits for a Python policy to start.
+    let within = Duration::from_secs(if path.ends_with("reload") { 300 } else { 10 });
+    let mut request = client.request(method, url).timeout(within);
     if let Some(body) = &body {
         request = request.json(body);
     }
@@ -96,6 +98,12 @@ pub(crate) async fn send(
         403 if admin => "use --admin-key-file, or --node 127.0.0.1:PORT on the node's machine",
         404 if path.ends_with("drain") => {
             "give --node the node's admin listener (--admin) if it has one; release 7366b15 cannot drain"
+        }
+        404 if path.ends_with("reload") => {
+            "give --node the node's admin listener (--admin) if it has one; restart a node of an older release"
+        }
+        422 if path.ends_with("reload") => {
+            "nothing has changed; mend that and run `dynamo-node reload` again"
         }
         404 if admin => CHECK_NODE,
         _ if message.is_none() => CHECK_NODE,

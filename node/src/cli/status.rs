@@ -42,6 +42,9 @@ fn overview(status: &Status) -> Vec<String> {
         let failure =
             |why| format!("engine {name} here: {state}; deaths: {deaths}; last failure: {why}");
         lines.extend(engine.last_failure.iter().map(failure));
+        if matches!(state, "loading" | "stopping") {
+            lines.push(format!("engine {name} here: {state}"));
+        }
         lines.extend(
             engine.warnings.iter().map(|warning| format!("warning: engine {name}: {warning}")),
         );

@@ -104,7 +104,7 @@ pub(crate) fn token(args: &JoinArgs) -> Result<JoinToken, CliError> {
     JoinToken::parse(unquote(&text)).map_err(|error| CliError::usage(error.to_string(), help))
 }
 
-/// A member admits nobody while its model loads, which can take many minutes.
+/// A member of an older release admits nobody while its model loads, which can take many minutes.
 async fn join_when_ready(
     address: SocketAddr,
     token: &JoinToken,

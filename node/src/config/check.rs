@@ -5,7 +5,7 @@ use common::CliError;
 use std::net::SocketAddr;
 
 impl Config {
-    pub(super) fn check(&self) -> Result<(), CliError> {
+    pub(crate) fn check(&self) -> Result<(), CliError> {
         if let Some((key, dir)) = self.unexpanded().find(|(_, dir)| !dir.exists()) {
             return Err(CliError::usage(
                 format!("cannot expand {} ({key})", dir.display()),

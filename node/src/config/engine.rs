@@ -43,7 +43,7 @@ impl TryFrom<String> for Kind {
 }
 
 /// `[engine]`, or one `[[engine]]`.
-#[derive(Deserialize, Debug, Clone)]
+#[derive(Deserialize, Debug, Clone, PartialEq)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct EngineConfig {
     pub(crate) kind: Kind,
@@ -93,7 +93,7 @@ impl Default for EngineConfig {
 }
 
 /// The engines in the order of their numbers; at least one, which may be of the kind `none`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct EngineList(pub(crate) Vec<EngineConfig>);
 
 impl Default for EngineList {
@@ -165,6 +165,17 @@ impl EngineList {
             return Err(CliError::usage(format!("two engines have port {port}"), help));
         }
         self.0.iter().try_for_each(EngineConfig::check)
+    }
+}
+
+impl Kind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Embedded => "embedded",
+            Self::Mock => "mock",
+            Self::Guest(kind) => kind.name(),
+            Self::None => "none",
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use common::address::Address;
 use serde::Deserialize;
 
 /// An entry of `http.allowed_hosts`: a name, `*.domain` or `*`. Ports are not compared.
-#[derive(Deserialize, Debug, Clone)]
+#[derive(Deserialize, Debug, Clone, PartialEq)]
 #[serde(try_from = "String")]
 pub(crate) struct HostPattern(String);
 
@@ -37,7 +37,7 @@ impl HostPattern {
 }
 
 /// An entry of `http.allowed_origins`.
-#[derive(Deserialize, Debug, Clone)]
+#[derive(Deserialize, Debug, Clone, PartialEq)]
 #[serde(try_from = "String")]
 pub(crate) enum OriginPattern {
     /// `*`, which includes the origin `null` of local files and sandboxed pages.

@@ -1,10 +1,13 @@
 //! `[placement]`
 
 use common::CliError;
-use policy::Spec;
+use policy::{Policy, Spec};
 use protocol::plan::Needs;
 use serde::Deserialize;
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// The rest of each engine is for all tenants, so that none starves.
 const SHARES_MAX: u32 = 90;
@@ -42,6 +45,24 @@ impl Default for PlacementConfig {
 }
 
 impl PlacementConfig {
+    pub(crate) fn params(&self) -> router::Params {
+        let given = |value: f64| (value > 0.0).then_some(value);
+        router::Params {
+            assume_bandwidth_bytes_s: given(self.assume_bandwidth_mb_s).map(|mb| mb * 1e6),
+            assume_prefill_tokens_s: given(self.assume_prefill_tokens_s),
+            ..router::Params::default()
+        }
+    }
+
+    /// Starts the policy, if it is written in Python.
+    pub(crate) async fn start_python(
+        &self,
+        data_dir: &Path,
+    ) -> Result<Option<Arc<Policy>>, CliError> {
+        let within = Duration::from_millis(self.python_timeout_ms);
+        Ok(Policy::start(&self.policy, &self.python, within, data_dir).await?.map(Arc::new))
+    }
+
     pub(super) fn check(&self) -> Result<(), CliError> {
         Spec::parse(&self.policy)?;
         for (name, class) in &self.classes {

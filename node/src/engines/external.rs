@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 /// Prompt tokens that a server gets beyond what it decodes: two of vLLM's largest steps.
 const PREFILL_TOKENS: u32 = 32_768;
@@ -32,13 +33,18 @@ const KV_TOKENS_MAX: u32 = 1 << 28;
 /// Servers close idle connections, uvicorn after 5 s; one that closes under a request would fail it.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-fn server_error(error: ServerError) -> CliError {
-    CliError::new(error.message, error.help)
+fn wait_for(
+    open: impl Future<Output = Result<Opened, ServerError>>,
+    stop: &CancellationToken,
+) -> Result<Opened, CliError> {
+    let opened = Handle::current().block_on(stop.run_until_cancelled(open));
+    let opened = opened.ok_or_else(|| CliError::new("the engine was removed", "add it again"))?;
+    opened.map_err(|error| CliError::new(error.message, error.help))
 }
 
 /// Starts the server or asks it what it serves, and reads that model's tokenizer. Slow, and blocking.
-pub(crate) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, CliError> {
-    let Context { id, settings: config, data_dir, clock } = context;
+pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError> {
+    let Context { id, settings: ref config, ref data_dir, stop, launcher: kept, clock } = context;
     let (place, text) = match config.server_url()? {
         Some(url) => (attached(config, url, data_dir)?, None),
         None => child(config).map(|(place, text)| (place, Some(text)))?,
@@ -51,7 +57,8 @@ pub(crate) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
         connector: given.connector,
         stall,
     }));
-    let opened = Handle::current().block_on(launcher.open_first()).map_err(server_error)?;
+    let _ = kept.set(launcher.clone());
+    let opened = wait_for(launcher.open_first(), &stop)?;
     let server = &opened.server;
     let name =
         if config.served_name.is_empty() { &server.model } else { &config.served_name }.clone();
@@ -85,8 +92,7 @@ pub(crate) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
         "the server answers"
     );
     let models = offers(id, config, (&name, &model), server, context);
-    let (storage, routing, kept) =
-        (opened.shared_storage(), model.routing().id(), launcher.clone());
+    let (storage, routing) = (opened.shared_storage(), model.routing().id());
     let start = move |dram: Result<Arc<Pool>, CliError>| {
         let (storage, dram) = match (opened.shared_storage(), dram) {
             (Some(storage), Ok(dram)) => (storage, Some(dram)),
@@ -97,14 +103,6 @@ pub(crate) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
                 (opened.private_storage(), None)
             }
         };
-        let held =
-            dram.as_ref().map(|dram| u64::from(dram.slots()) * u64::from(storage.block_tokens));
-        if let Some(held) = held.filter(|held| *held < context.into()) {
-            tracing::warn!(
-                engine = id.0,
-                "the DRAM tier holds only {held} tokens, less than one context; raise dram.mib"
-            );
-        }
         let epoch = clock.epoch();
         let settings = GuestConfig {
             engine: id,
@@ -120,7 +118,7 @@ pub(crate) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
         let id = opened.server.model.clone();
         let started = guest(opened, &model, &settings)?;
         let starter: Starter = Arc::new(move || {
-            let opened = Handle::current().block_on(launcher.open()).map_err(server_error)?;
+            let opened = wait_for(launcher.open(), &stop)?;
             if opened.server.model != id {
                 let message = format!("the server now has {} instead of {id}", opened.server.model);
                 return Err(CliError::new(message, "restart the node"));
@@ -130,14 +128,7 @@ pub(crate) fn load(kind: GuestKind, context: Context<'_>) -> Result<Loaded<'_>, 
         });
         Ok((models, started, starter))
     };
-    Ok(Loaded {
-        storage,
-        routing,
-        weights: 0,
-        kv_pool: 0,
-        launcher: Some(kept),
-        start: Box::new(start),
-    })
+    Ok(Loaded { storage, routing, weights: 0, kv_pool: 0, start: Box::new(start) })
 }
 
 /// The model, and each of its LoRA adapters as a model of its own.
@@ -220,7 +211,7 @@ fn source<'a>(config: &'a EngineConfig, server: &'a Server) -> Result<&'a str, C
     })
 }
 
-fn endpoint(config: &EngineConfig, url: Url) -> Result<Endpoint, CliError> {
+pub(super) fn endpoint(config: &EngineConfig, url: Url) -> Result<Endpoint, CliError> {
     let file = Some(&config.server.key_file).filter(|file| !file.as_os_str().is_empty());
     let key = file.map(|file| files::read_secret(file)).transpose().map_err(|error| {
         let help = "engine.server.key_file names a file that holds the key, not the key itself";

@@ -20,15 +20,13 @@ use std::time::Instant;
 use tokio::sync::mpsc;
 
 /// Reads the model. Slow, and blocking.
-pub(crate) fn load<'a>(
-    Context { id, settings, clock, .. }: Context<'a>,
-) -> Result<Loaded<'a>, CliError> {
-    tracing::info!(model = models::wanted(settings), "loading the model");
-    let models::Opened { model, name, aliases } = models::open(settings)?;
-    let storage = storage(settings, &model);
-    let ([weights, kv_pool], routing) = (memory(settings, &model, &storage), model.routing().id());
+pub(crate) fn load(Context { id, settings, clock, .. }: Context) -> Result<Loaded, CliError> {
+    tracing::info!(engine = id.0, model = models::wanted(&settings), "loading the model");
+    let models::Opened { model, name, aliases } = models::open(&settings)?;
+    let storage = storage(&settings, &model);
+    let ([weights, kv_pool], routing) = (memory(&settings, &model, &storage), model.routing().id());
     let start = move |dram: Result<Arc<Pool>, CliError>| {
-        let starter = starter(id, settings, &name, model.clone(), dram?, clock.epoch())?;
+        let starter = starter(id, &settings, &name, model.clone(), dram?, clock.epoch())?;
         let started = starter()?;
         let context = started.engine.spec().context;
         tracing::info!(
@@ -36,18 +34,11 @@ pub(crate) fn load<'a>(
             model.config().max_position,
             if settings.is_mock() { "engine.mock.kv_tokens" } else { "engine.kv_tokens" },
         );
-        let card = model.card(&name, &aliases, models::format(settings, &model).name());
+        let card = model.card(&name, &aliases, models::format(&settings, &model).name());
         let own = Own::new(id, card, model.processor().clone(), context, Clock::unix().0);
         Ok((vec![own], started, starter))
     };
-    Ok(Loaded {
-        storage: Some(storage),
-        routing,
-        weights,
-        kv_pool,
-        launcher: None,
-        start: Box::new(start),
-    })
+    Ok(Loaded { storage: Some(storage), routing, weights, kv_pool, start: Box::new(start) })
 }
 
 fn batch_of(window: u32) -> admission::Config {
@@ -132,13 +123,18 @@ fn mock_config(id: EngineId, config: &EngineConfig, name: &str, epoch: Instant) 
 /// Longest file of scripted answers.
 const SCRIPT_MAX: u64 = 256 << 20;
 
-fn read_script(file: &Path, model: &Model) -> Result<Scripts, CliError> {
+fn script_error(file: &Path, error: impl std::fmt::Display) -> CliError {
     let help = "engine.mock.script names a TOML file with [[answer]] entries, or JSON lines; \
                 a relative path starts at the working folder";
-    let fault = |error: &dyn std::fmt::Display| {
-        CliError::new(format!("the script {}: {error}", file.display()), help)
-    };
-    let text = files::read(file, SCRIPT_MAX).map_err(|error| fault(&error))?;
+    CliError::new(format!("the script {}: {error}", file.display()), help)
+}
+
+pub(super) fn script_bytes(file: &Path) -> Result<Vec<u8>, CliError> {
+    files::read(file, SCRIPT_MAX).map_err(|error| script_error(file, error))
+}
+
+fn read_script(file: &Path, model: &Model) -> Result<Scripts, CliError> {
+    let text = script_bytes(file)?;
     let text = String::from_utf8_lossy(&text);
     if matches!(text, std::borrow::Cow::Owned(_)) {
         tracing::warn!("{} is not UTF-8, so some characters were replaced", file.display());
@@ -149,5 +145,5 @@ fn read_script(file: &Path, model: &Model) -> Result<Scripts, CliError> {
         true => Scripts::from_json_lines(&text, model),
         false => Scripts::from_toml(&text, model),
     };
-    scripts.map_err(|error| fault(&error))
+    scripts.map_err(|error| script_error(file, error))
 }

@@ -1,78 +1,245 @@
-//! Keeps engines in service: passes their events on to the block manager, and starts one again when it dies or
-//! hangs.
+//! Adds, restarts and removes engines. Each has a job that lasts from its loading to its end.
 
-use crate::actors::block_manager::BlockManagerRef;
+use crate::blocks::purges::Purges;
+use crate::catalog::Own;
 use crate::clock::Clock;
 use crate::cluster::heartbeat::Reporter;
-use crate::engines::loaded::{Started, Starter};
+use crate::cluster::members::Members;
+use crate::config::{EngineConfig, Kind};
+use crate::engines::loaded::{Context, Started, Starter};
 use crate::engines::queue::Queue;
-use crate::engines::table::{EngineInstance, Engines};
+use crate::engines::relay::{Relay, sickness};
+use crate::engines::table::{EngineInstance, Phase, Supervised};
+use crate::engines::tiers::Tiers;
+use crate::engines::{external, in_process, models};
 use crate::events::{Event, Events};
 use crate::jobs::Jobs;
-use engine::Health;
-use protocol::event::EngineLoad;
+use common::CliError;
+use parking_lot::Mutex;
 use protocol::id::EngineId;
-use protocol::op::{EngineEvent, LeaseId};
+use protocol::op::EngineEvent;
+use protocol::plan::Role;
 use protocol::time::Span;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
 use wiring::Backoff;
+use wiring::reload::{Lineup, Plan};
 
-/// Between two health checks.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// An engine is given up when it fails so many in a row. After a stall of the whole machine it fails
-/// the first.
-const CHECKS: u32 = 4;
+/// Polling interval for the requests of an engine that is being removed.
+const DRAIN_POLL: Duration = Duration::from_millis(20);
+/// The blocks of a removed engine stay so long, so that the streams that have moved can fetch them.
+const LEND_FOR: Duration = Duration::from_secs(5);
 
-#[derive(Clone)]
 pub(crate) struct Manager {
-    pub(crate) engines: Arc<Engines>,
-    pub(crate) block_manager: BlockManagerRef,
+    pub(crate) lineup: Mutex<Lineup<EngineConfig>>,
+    /// Held from the choice of an engine's DRAM pool until the block manager knows the engine.
+    pub(crate) tiers: tokio::sync::Mutex<Tiers>,
     /// Places for the engines' events in the block manager's mailbox.
     pub(crate) mail: Arc<Semaphore>,
     pub(crate) reporter: Arc<Reporter>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) purges: Arc<Purges>,
     pub(crate) events: Events,
     pub(crate) jobs: Jobs,
     pub(crate) clock: Clock,
 }
 
 impl Manager {
-    /// Puts an engine into service at once, and keeps it there.
-    pub(crate) fn add(&self, started: Started, starter: Starter) {
-        let (id, manager) = (started.engine.spec().engine, self.clone());
-        let mut death = Box::pin(self.serve(started));
-        self.jobs.run(&format!("engine-{}", id.0), async move {
-            let Self { engines, block_manager, reporter, events, clock, .. } = &manager;
-            let mut backoff = Backoff::default();
-            loop {
-                let began = clock.now();
-                let why = death.await;
-                events.publish(Event::EngineDied { engine: id.0, reason: why.clone() });
-                engines.down(id, why.clone());
-                block_manager.send(kvstore::In::Engine(id, EngineEvent::Died(why)));
-                // Waits for the block manager, so no operation for the old engine reaches the new one.
-                reporter.report().await;
-                let started = manager
-                    .start_again(id, &starter, backoff.after(clock.now().since(began)))
-                    .await;
-                block_manager.send(kvstore::In::EngineUp(id));
-                death = Box::pin(manager.serve(started));
-                reporter.report().await;
-                tracing::info!(engine = id.0, "the engine is up again");
+    /// Begins to start and stop engines until those of the configuration run. Returns the names of the engines
+    /// that start, and of those that stop.
+    pub(crate) fn apply(self: &Arc<Self>) -> [Vec<String>; 2] {
+        let (config, engines) = (self.reporter.config.load(), &self.reporter.engines);
+        let (mut lineup, running) = (self.lineup.lock(), engines.all());
+        // A role changes without a restart.
+        let desired: Vec<_> = config
+            .engine
+            .0
+            .iter()
+            .map(|it| EngineConfig { role: Role::Auto, ..it.clone() })
+            .collect();
+        let failed: Vec<_> =
+            running.values().filter(|it| it.failed().is_some()).map(|it| it.id).collect();
+        let Plan { stop, start } = lineup.plan(&desired, &failed);
+        let stopping = stop.iter().filter_map(|id| running.get(id)).inspect(|it| it.stop.cancel());
+        let stopping = stopping.filter(|it| it.failed().is_none()).map(Supervised::name).collect();
+        let starting =
+            start.into_iter().filter_map(|(id, settings)| self.add(id, settings)).collect();
+        for (id, settings) in lineup.ids().zip(&config.engine.0) {
+            engines.change(id, |engine| engine.role = settings.role);
+        }
+        [starting, stopping]
+    }
+
+    /// Brings the tiers in line with the engines and the configuration.
+    pub(crate) async fn balance(&self) {
+        if let Err(error) = self.tiers.lock().await.balance(&self.order()).await {
+            tracing::error!("{}", error.line());
+        }
+    }
+
+    fn order(&self) -> Vec<EngineId> {
+        self.lineup.lock().ids().collect()
+    }
+
+    fn add(self: &Arc<Self>, id: EngineId, settings: EngineConfig) -> Option<String> {
+        if settings.kind == Kind::None {
+            if !settings.model.is_empty() {
+                tracing::warn!(
+                    "the model setting is ignored: a node without an engine serves the models of other nodes"
+                );
             }
-        });
+            return None;
+        }
+        let (stop, launcher) = (self.jobs.stop().child_token(), Arc::default());
+        let engine = Supervised {
+            id,
+            kind: settings.kind,
+            role: settings.role,
+            phase: Phase::Loading,
+            spec: None,
+            instance: None,
+            deaths: 0,
+            failure: None,
+            left_out: 0,
+            stop: stop.clone(),
+            launcher: Arc::clone(&launcher),
+        };
+        let (name, data_dir) = (engine.name(), self.reporter.config.load().node.data_dir.clone());
+        self.reporter.engines.insert(engine);
+        let context = Context { id, settings, data_dir, stop, launcher, clock: self.clock };
+        self.jobs.run(&format!("engine-{}", id.0), self.clone().run(context));
+        Some(name)
+    }
+
+    async fn run(self: Arc<Self>, context: Context) {
+        let Reporter { engines, catalog, block_manager, pools, .. } = &*self.reporter;
+        let (id, stop, launcher) = (context.id, context.stop.clone(), context.launcher.clone());
+        let stop_server =
+            async || futures::future::OptionFuture::from(launcher.get().map(|it| it.stop())).await;
+        match self.start(context).await {
+            Ok(Some((models, started, starter))) => {
+                self.keep(models, started, starter, &stop).await;
+            }
+            Err(error) if !stop.is_cancelled() => {
+                stop_server().await;
+                engines.change(id, |engine| engine.phase = Phase::Failed(error));
+                // A node whose only engine does not start ends with that error.
+                if id.0 > 0 || engines.all().len() > 1 {
+                    engines.all()[&id].warnings(pools).for_each(|it| tracing::error!("{it}"));
+                }
+                self.balance().await;
+                stop.cancelled().await;
+            }
+            _ => {}
+        }
+        if self.jobs.stop().is_cancelled() {
+            return;
+        }
+        engines.down(id, None);
+        block_manager.send(kvstore::In::Engine(id, EngineEvent::Died("it was removed".into())));
+        catalog.remove(id, &self.members.views.read());
+        stop_server().await;
+        engines.remove(id);
+        tracing::info!(engine = id.0, "the engine is removed");
+        tokio::time::sleep(LEND_FOR).await;
+        self.balance().await;
+    }
+
+    /// `None` if the engine is removed while it loads.
+    async fn start(
+        &self,
+        context: Context,
+    ) -> Result<Option<(Vec<Own>, Started, Starter)>, CliError> {
+        let (stop, model) = (context.stop.clone(), models::wanted(&context.settings).to_owned());
+        let load = async {
+            self.reporter.engines.stopped().await;
+            let load = move || match context.settings.kind {
+                Kind::Guest(kind) => external::load(kind, context),
+                _ => in_process::load(context),
+            };
+            spawn_blocking(load)
+                .await
+                .map_err(|_| CliError::bug(format!("loading {model} panicked")))?
+        };
+        let Some(loaded) = stop.run_until_cancelled(load).await.transpose()? else {
+            return Ok(None);
+        };
+        let started = self.tiers.lock().await.start(loaded, &self.order()).await?;
+        kernels::release_free_memory();
+        self.purges.catch_up(!self.reporter.config.load().bucket.url.is_empty()).await;
+        Ok(Some(started))
+    }
+
+    /// Keeps an engine in service until it is removed and has drained.
+    async fn keep(
+        &self,
+        models: Vec<Own>,
+        started: Started,
+        starter: Starter,
+        stop: &CancellationToken,
+    ) {
+        let Reporter { engines, catalog, block_manager, pools, config, .. } = &*self.reporter;
+        let (id, spec) = (started.engine.spec().engine, Arc::new(started.engine.spec().clone()));
+        let left_out =
+            catalog.add(models, config.load().engine.0.len(), &self.members.views.read());
+        engines.change(id, |engine| (engine.spec, engine.left_out) = (Some(spec), left_out));
+        engines.all()[&id].warnings(pools).for_each(|it| tracing::error!("{it}"));
+        let (mut next, mut backoff) = (Some(started), Backoff::default());
+        while let Some(started) = next {
+            let (began, death) = (self.clock.now(), self.serve(started, stop));
+            self.reporter.report().await;
+            let why = tokio::select! {
+                why = death => why,
+                () = self.drain(id, stop) => return,
+            };
+            self.events.publish(Event::EngineDied { engine: id.0, reason: why.clone() });
+            engines.down(id, Some(why.clone()));
+            block_manager.send(kvstore::In::Engine(id, EngineEvent::Died(why)));
+            // Waits for the block manager, so no operation for the old engine reaches the new one.
+            self.reporter.report().await;
+            let wait = backoff.after(self.clock.now().since(began));
+            next = stop.run_until_cancelled(self.restart(id, &starter, wait)).await;
+        }
+    }
+
+    /// Returns when an engine has been removed, and its requests have moved or ended or `node.drain_s` is over.
+    async fn drain(&self, id: EngineId, stop: &CancellationToken) {
+        stop.cancelled().await;
+        // Entry nodes move their streams when they see that the engine is no longer offered.
+        self.reporter.report().await;
+        let requests =
+            || self.reporter.engines.instance(id).map_or(0, |it| it.queue.stats().requests());
+        let drained = async {
+            while requests() > 0 {
+                tokio::time::sleep(DRAIN_POLL).await;
+            }
+        };
+        let within = Duration::from_secs(self.reporter.config.load().node.drain_s.into());
+        if tokio::time::timeout(within, drained).await.is_err() {
+            tracing::warn!(
+                engine = id.0,
+                "removing the engine with {} unfinished requests",
+                requests()
+            );
+        }
     }
 
     /// Tries until it starts, the first time after `wait`.
-    async fn start_again(&self, id: EngineId, starter: &Starter, mut wait: Span) -> Started {
+    async fn restart(&self, id: EngineId, starter: &Starter, mut wait: Span) -> Started {
         let mut last = String::new();
         loop {
             tokio::time::sleep(Duration::from_nanos(wait.0)).await;
             let (starter, tried) = (starter.clone(), self.clock.now());
-            let why = match tokio::task::spawn_blocking(move || starter()).await {
-                Ok(Ok(started)) => return started,
-                Ok(Err(error)) => format!("{}; {}", error.message(), error.help()),
+            let why = match spawn_blocking(move || starter()).await {
+                Ok(Ok(started)) => {
+                    self.reporter.block_manager.send(kvstore::In::EngineUp(id));
+                    tracing::info!(engine = id.0, "the engine is up again");
+                    return started;
+                }
+                Ok(Err(error)) => error.line(),
                 Err(panic) => panic.to_string(),
             };
             wait = Backoff::after_failed_start(self.clock.now().since(tried));
@@ -80,21 +247,29 @@ impl Manager {
                 tracing::warn!(engine = id.0, reason = why, "the engine is still down");
                 last.clone_from(&why);
             }
-            self.engines.down(id, why);
+            self.reporter.engines.down(id, Some(why));
         }
     }
 
     /// Registers an instance at once. The future says why it ended.
-    fn serve(&self, started: Started) -> impl Future<Output = String> + use<> {
+    fn serve(
+        &self,
+        started: Started,
+        stop: &CancellationToken,
+    ) -> impl Future<Output = String> + use<> {
         let Started { engine, events, admission } = started;
         let ((release, releases), queue) =
             (mpsc::unbounded_channel(), Queue::new(admission, self.clock));
-        let instance = Arc::new(EngineInstance::new(engine, queue, release, self.jobs.stop()));
-        self.engines.up(instance.clone());
-        let (mail, block_manager) = (self.mail.clone(), self.block_manager.clone());
+        let id = engine.spec().engine;
+        let instance =
+            Arc::new(EngineInstance::new(engine, queue, release, stop.clone(), self.jobs.stop()));
+        self.reporter.engines.change(id, |engine| {
+            (engine.phase, engine.instance) = (Phase::Started, Some(instance.clone()));
+        });
+        let (mail, block_manager) = (self.mail.clone(), self.reporter.block_manager.clone());
         async move {
             let relay = Relay {
-                engine: instance.engine.spec().engine,
+                engine: id,
                 mail: &mail,
                 load: |load| instance.note_load(load),
                 store: |input, permit| block_manager.send_with(input, permit),
@@ -106,61 +281,3 @@ impl Manager {
         }
     }
 }
-
-/// Returns when an engine is to be given up, and says why.
-async fn sickness(health: impl Fn() -> Health) -> String {
-    let mut failed = 0;
-    loop {
-        tokio::time::sleep(CHECK_EVERY).await;
-        match health() {
-            Health::Healthy => failed = 0,
-            Health::Sick { .. } if failed + 1 < CHECKS => failed += 1,
-            Health::Sick { reason } | Health::Died { reason } => return reason,
-        }
-    }
-}
-
-/// Where an engine's events go.
-struct Relay<'a, L, S> {
-    engine: EngineId,
-    /// Places in the block manager's mailbox.
-    mail: &'a Arc<Semaphore>,
-    load: L,
-    store: S,
-}
-
-impl<L: Fn(EngineLoad), S: Fn(kvstore::In, Option<OwnedSemaphorePermit>)> Relay<'_, L, S> {
-    /// Runs until the engine dies, and says why. The block manager then ends all its leases.
-    async fn run(
-        &self,
-        mut events: mpsc::Receiver<EngineEvent>,
-        mut releases: mpsc::UnboundedReceiver<LeaseId>,
-    ) -> String {
-        loop {
-            let (lease, mut next) = tokio::select! {
-                event = events.recv() => {
-                    (None, event.or_else(|| Some(EngineEvent::Died("it stopped".into()))))
-                }
-                // What the engine told before it gave the lease up is in the channel already.
-                Some(lease) = releases.recv() => (Some(lease), events.try_recv().ok()),
-            };
-            while let Some(event) = next {
-                match event {
-                    EngineEvent::Died(why) => return why,
-                    EngineEvent::Load(load) => (self.load)(load),
-                    _ => {}
-                }
-                // Each event holds a place until it is handled, so that the mailbox stays bounded.
-                let permit = self.mail.clone().acquire_owned().await.ok();
-                (self.store)(kvstore::In::Engine(self.engine, event), permit);
-                next = lease.and_then(|_| events.try_recv().ok());
-            }
-            if let Some(lease) = lease {
-                (self.store)(kvstore::In::Released(lease), None);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests;

@@ -41,28 +41,40 @@ fn is_default(name: &str) -> bool {
     [DEFAULT, DEFAULT_Q4_1].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// The file or folder behind a name or path, downloaded if need be, and its name on the hub.
-fn locate(name: &str, weights: bool) -> Result<(PathBuf, Option<hub::Name>), CliError> {
+/// Where a model is to be found.
+pub(super) enum Source {
+    Path(PathBuf),
+    Hub(hub::Name),
+    Default,
+}
+
+/// Needs no network.
+pub(super) fn source(name: &str) -> Result<Source, CliError> {
     let path = expand(Path::new(name));
     if path.exists() {
-        return Ok((path, None));
+        return Ok(Source::Path(path));
     }
-    let hub = environment::hub();
-    if let Some(mut name) = hub::Name::parse(name) {
-        name.weights = weights;
-        return Ok((hub.get(&name)?, Some(name)));
+    if let Some(name) = hub::Name::parse(name) {
+        return Ok(Source::Hub(name));
     }
     if name.contains('/') {
         return Err(unknown(format!("there is no model at {name}")));
     }
-    if let Some(path) = find(&cache_dir(), name)? {
-        return Ok((path, None));
-    }
-    // Once it is cached, the default model needs no network and does not change unasked.
-    let mut name = hub::Name::main(DEFAULT_REPO);
+    Ok(find(&cache_dir(), name)?.map_or(Source::Default, Source::Path))
+}
+
+/// The file or folder behind a name or path, downloaded if need be, and its name on the hub.
+fn locate(name: &str, weights: bool) -> Result<(PathBuf, Option<hub::Name>), CliError> {
+    let (mut name, is_default) = match source(name)? {
+        Source::Path(path) => return Ok((path, None)),
+        Source::Hub(name) => (name, false),
+        Source::Default => (hub::Name::main(DEFAULT_REPO), true),
+    };
     name.weights = weights;
-    let path = hub.cached(&name).map_or_else(|| hub.get(&name), Ok)?;
-    Ok((path, Some(name)))
+    // Once it is cached, the default model needs no network and does not change unasked.
+    let hub = environment::hub();
+    let cached = is_default.then(|| hub.cached(&name)).flatten();
+    Ok((cached.map_or_else(|| hub.get(&name), Ok)?, Some(name)))
 }
 
 fn unknown(message: String) -> CliError {

@@ -1,14 +1,19 @@
 //! The engines of this node, each with its running instance.
 
+use crate::blocks::pools::Pools;
+use crate::config::{Kind, MODELS_MAX};
 use crate::engines::queue::Queue;
-use engine::Engine;
-use parking_lot::{Mutex, RwLock};
+use common::CliError;
+use engine::{Engine, Launcher};
+use frontend::Loading;
+use parking_lot::Mutex;
 use protocol::event::EngineLoad;
 use protocol::id::EngineId;
 use protocol::op::{EngineSpec, LeaseId};
+use protocol::plan::Role;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// An engine from its start to its death.
@@ -21,23 +26,33 @@ pub(crate) struct EngineInstance {
     /// The engine's last report; `None` until it has measured its speed.
     load: Mutex<Option<EngineLoad>>,
     death: OnceLock<String>,
+    stopping: CancellationToken,
     ended: CancellationToken,
 }
 
 impl EngineInstance {
-    /// It ends with `stop` at the latest.
+    /// It takes no new work after `stopping`, and ends with `stop` at the latest.
     pub(crate) fn new(
         engine: Arc<dyn Engine>,
         queue: Queue,
         releases: mpsc::UnboundedSender<LeaseId>,
+        stopping: CancellationToken,
         stop: &CancellationToken,
     ) -> Self {
         let (load, death, ended) = (Mutex::default(), OnceLock::new(), stop.child_token());
-        Self { engine, queue, releases, load, death, ended }
+        Self { engine, queue, releases, load, death, stopping, ended }
     }
 
     fn reported(&self) -> Option<EngineLoad> {
         *self.load.lock()
+    }
+
+    pub(crate) fn is_measured(&self) -> bool {
+        self.reported().is_some()
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.is_cancelled()
     }
 
     pub(crate) fn note_load(&self, load: EngineLoad) {
@@ -52,44 +67,104 @@ impl EngineInstance {
             .add_to(EngineLoad { total_blocks, ..self.reported().unwrap_or_default() })
     }
 
-    /// Waits for its end: why the engine died, or `None` if the node stops.
+    /// Waits for its end: why the engine died, or `None` if it was stopped.
     pub(crate) async fn ended(&self) -> Option<String> {
         self.ended.cancelled().await;
         self.death.get().cloned()
     }
 }
 
-/// An engine through all its restarts.
+#[derive(Clone)]
+pub(crate) enum Phase {
+    Loading,
+    /// It has started once, and is restarted when it dies.
+    Started,
+    /// It did not start. The next reload tries again.
+    Failed(CliError),
+}
+
+/// An engine from the reload that adds it, through all its restarts, until it has stopped.
 #[derive(Clone)]
 pub(crate) struct Supervised {
+    pub(crate) id: EngineId,
+    pub(crate) kind: Kind,
+    pub(crate) role: Role,
+    pub(crate) phase: Phase,
     /// As it first started.
-    pub(crate) spec: Arc<EngineSpec>,
+    pub(crate) spec: Option<Arc<EngineSpec>>,
     /// `None` while it is down.
     pub(crate) instance: Option<Arc<EngineInstance>>,
     /// How often it died.
     pub(crate) deaths: u64,
-    /// Why it last died or did not start.
+    /// Why it last died or did not restart.
     pub(crate) failure: Option<String>,
+    /// LoRA adapters for which the node has no room.
+    pub(crate) left_out: usize,
+    pub(crate) stop: CancellationToken,
+    pub(crate) launcher: Arc<OnceLock<Arc<Launcher>>>,
 }
+
+impl Supervised {
+    pub(crate) fn name(&self) -> String {
+        format!("{}/{}", self.spec.as_ref().map_or(self.kind.name(), |it| &it.kind), self.id.0)
+    }
+
+    /// Why it did not start.
+    pub(crate) fn failed(&self) -> Option<&CliError> {
+        if let Phase::Failed(error) = &self.phase { Some(error) } else { None }
+    }
+
+    /// Until it has measured its speed, nothing is placed on it.
+    pub(crate) fn is_loading(&self) -> bool {
+        let unmeasured =
+            self.deaths == 0 && self.instance.as_ref().is_some_and(|it| !it.is_measured());
+        (matches!(self.phase, Phase::Loading) || unmeasured) && !self.stop.is_cancelled()
+    }
+
+    /// Why it did not start, or what it cannot do.
+    pub(crate) fn warnings(&self, pools: &Pools) -> impl Iterator<Item = String> + use<> {
+        let Self { id, left_out, .. } = self;
+        let failed = self.failed().map(|error| {
+            format!(
+                "engine {} did not start: {}, then run `dynamo-node reload`",
+                id.0,
+                error.line()
+            )
+        });
+        let adapters = (*left_out > 0).then(|| {
+            format!(
+                "{left_out} LoRA adapters are not served: a node has at most {MODELS_MAX} models"
+            )
+        });
+        let dram = self.spec.as_ref().and_then(|spec| {
+            kvstore::dram_warning(*id, &spec.storage, pools.share(spec.storage.id())?)
+        });
+        [failed, adapters, dram].into_iter().flatten()
+    }
+}
+
+type Table = BTreeMap<EngineId, Supervised>;
 
 /// All engines of this node.
 #[derive(Default)]
-pub(crate) struct Engines(RwLock<BTreeMap<EngineId, Supervised>>);
+pub(crate) struct Engines(watch::Sender<Table>);
 
 impl Engines {
     /// All of them, as they are now.
-    pub(crate) fn all(&self) -> Vec<Supervised> {
-        self.0.read().values().cloned().collect()
+    pub(crate) fn all(&self) -> Table {
+        self.0.borrow().clone()
     }
 
     /// Those that are up.
     pub(crate) fn running(&self) -> impl Iterator<Item = Arc<EngineInstance>> + use<> {
-        self.all().into_iter().filter_map(|engine| engine.instance)
+        let running: Vec<_> =
+            self.0.borrow().values().filter_map(|it| it.instance.clone()).collect();
+        running.into_iter()
     }
 
     /// One, if it is up.
     pub(crate) fn instance(&self, id: EngineId) -> Option<Arc<EngineInstance>> {
-        self.0.read().get(&id)?.instance.clone()
+        self.0.borrow().get(&id)?.instance.clone()
     }
 
     /// Attempts that run on them or wait for them.
@@ -97,29 +172,42 @@ impl Engines {
         self.running().map(|it| it.queue.stats().requests()).sum()
     }
 
-    /// Whether all that are up have measured their speed.
-    pub(crate) fn are_measured(&self) -> bool {
-        self.running().all(|instance| instance.reported().is_some())
+    /// The quickest kind of those that are loading.
+    pub(crate) fn loading(&self) -> Option<Loading> {
+        let kind = |engine: &Supervised| match engine.kind {
+            Kind::Guest(_) => Loading::Server,
+            _ => Loading::InProcess,
+        };
+        self.0.borrow().values().filter(|it| it.is_loading()).map(kind).min()
     }
 
-    /// An engine has started.
-    pub(crate) fn up(&self, instance: Arc<EngineInstance>) {
-        let spec = Arc::new(instance.engine.spec().clone());
-        let mut engines = self.0.write();
-        let entry = engines.entry(spec.engine);
-        entry.or_insert(Supervised { spec, instance: None, deaths: 0, failure: None }).instance =
-            Some(instance);
+    /// Waits until all that were removed have stopped.
+    pub(crate) async fn stopped(&self) {
+        let _ =
+            self.0.subscribe().wait_for(|all| all.values().all(|it| !it.stop.is_cancelled())).await;
     }
 
-    /// An engine has died, or did not start again. Its attempts end.
-    pub(crate) fn down(&self, id: EngineId, why: String) {
-        let mut engines = self.0.write();
-        let Some(engine) = engines.get_mut(&id) else { return };
-        engine.failure = Some(why.clone());
-        if let Some(instance) = engine.instance.take() {
-            engine.deaths += 1;
-            let _ = instance.death.set(why);
-            instance.ended.cancel();
-        }
+    pub(super) fn insert(&self, engine: Supervised) {
+        self.0.send_modify(|all| drop(all.insert(engine.id, engine)));
+    }
+
+    pub(super) fn remove(&self, id: EngineId) {
+        self.0.send_modify(|all| drop(all.remove(&id)));
+    }
+
+    pub(super) fn change(&self, id: EngineId, change: impl FnOnce(&mut Supervised)) {
+        self.0.send_modify(|all| all.get_mut(&id).map_or((), change));
+    }
+
+    /// An engine has died or did not restart, for the reason `why`; or it is stopped. Its attempts end.
+    pub(super) fn down(&self, id: EngineId, why: Option<String>) {
+        self.change(id, |engine| {
+            engine.failure.clone_from(&why);
+            if let Some(instance) = engine.instance.take() {
+                engine.deaths += u64::from(why.is_some());
+                let _ = why.map(|why| instance.death.set(why));
+                instance.ended.cancel();
+            }
+        });
     }
 }

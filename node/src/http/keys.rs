@@ -1,12 +1,11 @@
 //! The file of tenants and their API keys.
 
-use crate::http::reread::{self, check_owner_only};
 use common::CliError;
-use common::files::{lookalike_hint, read_text};
-use frontend::{KeyError, Keys, TenantSpec};
+use common::files::{check_owner_only, lookalike_hint, read_text};
+use frontend::{Keys, TenantSpec};
 use serde::Deserialize;
 use std::num::NonZeroU32;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
@@ -31,27 +30,23 @@ struct Entry {
     prompt_tokens_per_minute: u32,
 }
 
-/// Reads the file.
-///
-/// # Errors
-/// It cannot be read, others may read it, or it says what cannot be.
-fn read(path: &Path) -> Result<(blake3::Hash, Vec<TenantSpec>), CliError> {
-    let at = path.display();
-    let unreadable = |error: std::io::Error| {
-        CliError::new(
-            format!("cannot read the API keys in {at}: {error}"),
-            "set http.keys to a readable file",
-        )
-    };
+fn read(path: &Path) -> Result<Zeroizing<String>, CliError> {
     check_owner_only(path, "the API keys")?;
-    let text = Zeroizing::new(read_text(path).map_err(unreadable)?);
+    read_text(path).map(Zeroizing::new).map_err(|error| {
+        let message = format!("cannot read the API keys in {}: {error}", path.display());
+        CliError::new(message, "set http.keys to a readable file")
+    })
+}
+
+fn parse(path: &Path, text: &str) -> Result<Vec<TenantSpec>, CliError> {
+    let at = path.display();
     let wrong = |error: &toml::de::Error, why: &str| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count() + 1;
-        CliError::new(format!("{at}, line {line}: {why}{}", lookalike_hint(&text, line)), HELP)
+        CliError::new(format!("{at}, line {line}: {why}{}", lookalike_hint(text, line)), HELP)
     };
     let document =
-        toml::Deserializer::parse(&text).map_err(|error| wrong(&error, error.message()))?;
+        toml::Deserializer::parse(text).map_err(|error| wrong(&error, error.message()))?;
     let file: File = serde_path_to_error::deserialize(document)
         .map_err(|error| wrong(error.inner(), describe(&error)))?;
     if file.tenant.is_empty() {
@@ -63,7 +58,7 @@ fn read(path: &Path) -> Result<(blake3::Hash, Vec<TenantSpec>), CliError> {
         priority: entry.priority,
         prompt_tokens_per_minute: NonZeroU32::new(entry.prompt_tokens_per_minute),
     });
-    Ok((blake3::hash(text.as_bytes()), tenants.collect()))
+    Ok(tenants.collect())
 }
 
 /// Names the field and the form it needs. Most of serde's messages would repeat a secret.
@@ -87,48 +82,32 @@ fn describe(error: &serde_path_to_error::Error<toml::de::Error>) -> &str {
     }
 }
 
-/// A file of keys that is in use.
-pub(crate) struct KeyFile {
-    path: PathBuf,
-    seen: blake3::Hash,
-    keys: Arc<Keys>,
+/// The keys of a file.
+pub(super) struct KeyFile {
+    /// Hash of the text that was last parsed, and what was wrong with it.
+    seen: Option<(blake3::Hash, Result<(), CliError>)>,
+    pub(super) keys: Arc<Keys>,
 }
 
 impl KeyFile {
-    /// Reads the file for the first time.
-    ///
-    /// # Errors
-    /// It cannot be read, others may read it, or it says what cannot be.
-    pub(crate) fn open(path: &Path) -> Result<Self, CliError> {
-        let (seen, tenants) = read(path)?;
-        let keys = Arc::new(Keys::open());
-        keys.replace(&tenants).map_err(|error| wrong(path, &error))?;
-        Ok(Self { path: path.to_owned(), seen, keys })
+    /// Accepts no key until a file has been read.
+    pub(super) fn new() -> Self {
+        Self { seen: None, keys: Arc::new(Keys::closed()) }
     }
 
-    /// The keys that are good now.
-    pub(crate) fn keys(&self) -> Arc<Keys> {
-        self.keys.clone()
-    }
-
-    /// Keeps the keys up to date. When the file has become wrong this is told, and the keys that
-    /// were good stay so.
-    pub(crate) async fn watch(mut self) {
-        let meaning = "the API keys could not be reloaded; the previous keys remain valid";
-        reread::watch(meaning, || self.look()).await;
-    }
-
-    fn look(&mut self) -> Result<(), CliError> {
-        let (hash, tenants) = read(&self.path)?;
-        if hash != self.seen {
-            self.keys.replace(&tenants).map_err(|error| wrong(&self.path, &error))?;
-            self.seen = hash;
-            tracing::info!(tenants = tenants.len(), "API keys reloaded");
+    /// Reads the file, and returns the number of its tenants if it has changed. After an error the earlier keys
+    /// stay valid.
+    pub(super) fn refresh(&mut self, path: &Path) -> Result<Option<usize>, CliError> {
+        let text = read(path)?;
+        let hash = blake3::hash(text.as_bytes());
+        if let Some((_, outcome)) = self.seen.as_ref().filter(|(seen, _)| *seen == hash) {
+            return outcome.clone().map(|()| None);
         }
-        Ok(())
+        let replaced = parse(path, &text).and_then(|tenants| {
+            let wrong = |error| CliError::new(format!("{}: {error}", path.display()), HELP);
+            self.keys.replace(&tenants).map(|()| Some(tenants.len())).map_err(wrong)
+        });
+        self.seen = Some((hash, replaced.clone().map(drop)));
+        replaced
     }
-}
-
-fn wrong(path: &Path, error: &KeyError) -> CliError {
-    CliError::new(format!("{}: {error}", path.display()), HELP)
 }

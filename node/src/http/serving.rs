@@ -1,6 +1,7 @@
 //! Accepts, serves and closes the connections of an HTTP listener.
 
 use crate::drain::DrainState;
+use arc_swap::ArcSwap;
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::ConnectInfo;
@@ -36,11 +37,22 @@ const IDLE_GRACE: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(30);
 const LINGER_SILENCE: Duration = Duration::from_secs(5);
 
+/// What a listener serves. A reload replaces it.
+pub(super) struct Site {
+    router: Router,
+    /// A connection on which no request has begun, or no whole head has come, for so long is closed.
+    idle: Duration,
+}
+
+impl Site {
+    pub(super) fn new(router: Router, idle: Duration) -> Self {
+        Self { router, idle }
+    }
+}
+
 /// What the connections of a listener share.
 struct Server {
-    router: Router,
-    idle: Duration,
-    keep_alive: Option<HeaderValue>,
+    site: Arc<ArcSwap<Site>>,
     tls: Option<TlsAcceptor>,
     drain: Arc<DrainState>,
     /// Connections take no further request. Follows `stop` at the latest.
@@ -48,21 +60,17 @@ struct Server {
     stop: CancellationToken,
 }
 
-/// Serves until `stop`, then ends the connections after the answers that are under way. A
-/// connection on which no request has begun, or no whole head has come, for `idle` is closed. With
+/// Serves until `stop`, then ends the connections after the answers that are under way. With
 /// `tls` nothing else is spoken. The listener closes earlier if `drain` says so.
 pub(super) async fn serve(
     listener: TcpListener,
-    router: Router,
-    idle: Duration,
+    site: Arc<ArcSwap<Site>>,
     tls: Option<TlsAcceptor>,
     drain: Arc<DrainState>,
     stop: CancellationToken,
 ) {
-    let keep_alive = format!("timeout={}", idle.as_secs()).try_into().ok();
-    let idle = idle + IDLE_GRACE;
     let hang_up = stop.child_token();
-    let server = Arc::new(Server { router, idle, keep_alive, tls, drain, hang_up, stop });
+    let server = Arc::new(Server { site, tls, drain, hang_up, stop });
     let connections = TaskTracker::new();
     let take = |stream, peer| drop(connections.spawn(server.clone().connection(stream, peer)));
     loop {
@@ -112,11 +120,12 @@ impl Server {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%peer, %error, "no TCP_NODELAY");
         }
+        let idle = self.site.load().idle + IDLE_GRACE;
         // The futures below are boxed so that a silent connection costs no buffer and no parser.
-        let Some(Ok(1..)) = self.within(self.idle, stream.peek(&mut [0])).await else { return };
+        let Some(Ok(1..)) = self.within(idle, stream.peek(&mut [0])).await else { return };
         let Some(tls) = &self.tls else { return Box::pin(self.requests(stream, peer)).await };
         let secured = async {
-            match self.within(self.idle, tls.accept(stream)).await {
+            match self.within(idle, tls.accept(stream)).await {
                 Some(Ok(stream)) => self.requests(stream, peer).await,
                 Some(Err(error)) => {
                     tracing::debug!(%peer, %error, "the TLS handshake with a client failed");
@@ -128,10 +137,13 @@ impl Server {
     }
 
     async fn requests(&self, stream: impl AsyncRead + AsyncWrite + Unpin, peer: SocketAddr) {
-        let service = service_fn(|request| Box::pin(self.answer(request, peer)));
+        let idle = self.site.load().idle;
+        let keep_alive = format!("timeout={}", idle.as_secs()).try_into().ok();
+        let service =
+            service_fn(|request| Box::pin(self.answer(request, peer, keep_alive.as_ref())));
         let mut connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(self.idle)
+            .header_read_timeout(idle + IDLE_GRACE)
             .max_buf_size(HEAD_MAX)
             .serve_connection(TokioIo::new(stream), service);
         // A token of its own, because it is polled with every write and polling takes its lock.
@@ -154,6 +166,7 @@ impl Server {
         &self,
         mut request: Request<Incoming>,
         peer: SocketAddr,
+        keep_alive: Option<&HeaderValue>,
     ) -> Result<Response, Infallible> {
         let open = self.drain.request();
         request.extensions_mut().insert(ConnectInfo(peer));
@@ -165,10 +178,11 @@ impl Server {
         });
         let request =
             request.map(|body| Body::from_stream(Body::new(body).into_data_stream().chain(end)));
-        let mut response = self.router.clone().call(request).await?;
+        let mut router = self.site.load().router.clone();
+        let mut response = router.call(request).await?;
         if !body_read.load(Ordering::Relaxed) || self.drain.is_on() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        } else if let Some(keep_alive) = &self.keep_alive {
+        } else if let Some(keep_alive) = keep_alive {
             response.headers_mut().insert("keep-alive", keep_alive.clone());
         }
         // The request is open as long as its body lives. This adapter keeps the body's length.
@@ -194,12 +208,11 @@ async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 mod tests {
     use super::*;
 
-    /// F7, on a simulated clock.
     #[tokio::test(start_paused = true)]
     async fn a_client_that_never_stops_sending_is_cut_off() {
         let (router, drain, stop) = (Router::new(), Arc::default(), CancellationToken::new());
-        let (idle, hang_up) = (LINGER * 9, stop.clone());
-        let server = Server { router, idle, keep_alive: None, tls: None, drain, hang_up, stop };
+        let site = Arc::new(ArcSwap::from_pointee(Site::new(router, LINGER * 9)));
+        let server = Server { site, tls: None, drain, hang_up: stop.clone(), stop };
         let (mut client, stream) = tokio::io::duplex(1 << 10);
         let send = async {
             client.write_all(b"POST / HTTP/1.1\r\ncontent-length: 999\r\n\r\n").await.unwrap();

@@ -1,10 +1,9 @@
 //! TLS of the API listener: a certificate that is read again when it changes.
 
-use crate::http::reread::{check_owner_only, watch};
 use arc_swap::ArcSwap;
 use common::CliError;
-use common::files;
-use std::path::{Path, PathBuf};
+use common::files::{self, check_owner_only};
+use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
@@ -27,8 +26,6 @@ impl ResolvesServerCert for Current {
 
 /// A certificate chain and its key, in two PEM files.
 pub(super) struct Certificate {
-    chain: PathBuf,
-    key: PathBuf,
     seen: blake3::Hash,
     current: Arc<Current>,
 }
@@ -42,7 +39,7 @@ impl Certificate {
     pub(super) fn open(chain: &Path, key: &Path) -> Result<Self, CliError> {
         let (seen, certified) = read(chain, key)?;
         let current = Arc::new(Current(ArcSwap::from_pointee(certified)));
-        Ok(Self { chain: chain.to_owned(), key: key.to_owned(), seen, current })
+        Ok(Self { seen, current })
     }
 
     /// Accepts connections under it; HTTP/1.1 is all that is offered.
@@ -55,14 +52,9 @@ impl Certificate {
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
 
-    /// Keeps it up to date.
-    pub(super) async fn watch(mut self) {
-        let meaning = "the TLS certificate could not be reloaded; the previous one stays in use";
-        watch(meaning, || self.look()).await;
-    }
-
-    fn look(&mut self) -> Result<(), CliError> {
-        let (seen, certified) = read(&self.chain, &self.key)?;
+    /// Reads both files again. After an error the earlier certificate stays in use.
+    pub(super) fn refresh(&mut self, chain: &Path, key: &Path) -> Result<(), CliError> {
+        let (seen, certified) = read(chain, key)?;
         if seen != self.seen {
             self.current.0.store(Arc::new(certified));
             self.seen = seen;

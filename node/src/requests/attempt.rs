@@ -3,6 +3,7 @@
 use crate::actors::block_manager::BlockManagerRef;
 use crate::actors::messages::BlockCall;
 use crate::blocks::bucket::Bucket;
+use crate::blocks::pools::Pools;
 use crate::catalog::Catalog;
 use crate::clock::Clock;
 use crate::cluster::members::Members;
@@ -31,6 +32,7 @@ pub(crate) struct Local {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) engines: Arc<Engines>,
     pub(crate) block_manager: BlockManagerRef,
+    pub(crate) pools: Arc<Pools>,
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) drain: Arc<DrainState>,
     pub(crate) clock: Clock,
@@ -96,8 +98,8 @@ impl Running {
             load: forwarded.then(|| instance.load()),
             requests: instance.queue.stats().requests(),
             bucket: local.bucket.is_some(),
-            draining: local.drain.is_on(),
-            key: local.members.routing_key(routing, &prompt.tenant, prompt.salt.as_ref()),
+            draining: local.drain.is_on() || instance.is_stopping(),
+            key: local.members.routing_key(&routing, &prompt.tenant, prompt.salt.as_ref()),
         };
         if routing.lora.is_some() {
             request.prompt.controls.lora = Some(request.prompt.model.clone());
@@ -168,7 +170,7 @@ impl Running {
                         self.local.block_manager.ask(|reply| BlockCall::Lease(prepare, reply)),
                     );
                 }
-                Out::Release(lease) => self.local.block_manager.release(lease),
+                Out::Release(lease) => self.local.block_manager.tell(BlockCall::Release(lease)),
                 Out::Store(input) => self.local.block_manager.send(input),
                 Out::Submit(kv) => {
                     let submitted = In::Submitted(self.submit(kv));

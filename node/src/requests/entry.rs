@@ -4,12 +4,13 @@
 use crate::actors::dispatch::Dispatcher;
 use crate::blocks::orders::Orders;
 use crate::blocks::purges::Purges;
-use crate::config::PlacementConfig;
+use crate::config::LiveConfig;
 use crate::events::{Event, Events};
 use crate::jobs::Jobs;
 use crate::requests::attempt::{Local, Running, STREAM_ITEMS};
 use crate::requests::tally::Tally;
 use crate::usage::{Accounting, Meter};
+use arc_swap::ArcSwapOption;
 use frontend::{Served, Want};
 use futures::future::BoxFuture;
 use protocol::hash::RoutingNamespace;
@@ -32,9 +33,9 @@ use wiring::request::{Ask, Route};
 /// What the requests that enter at this node use.
 pub(crate) struct Requests {
     pub(crate) local: Arc<Local>,
-    pub(crate) placement: PlacementConfig,
+    pub(crate) config: LiveConfig,
     /// The policy, if it is written in Python.
-    pub(crate) python: Option<policy::Policy>,
+    pub(crate) python: ArcSwapOption<policy::Policy>,
     pub(crate) transfer: Arc<Transfer>,
     pub(crate) purges: Arc<Purges>,
     pub(crate) orders: Orders,
@@ -68,10 +69,10 @@ impl Requests {
     pub(crate) async fn route(&self, prompt: &Prompt, want: Want) -> Result<Route, Refusal> {
         let no_target = || Refusal::NoTarget { model: prompt.model.clone() };
         let (namespace, _) = self.local.catalog.routing(&prompt.model).ok_or_else(no_target)?;
-        let needs = self.placement.needs(want.class.as_deref(), want.needs);
+        let needs = self.config.load().placement.needs(want.class.as_deref(), want.needs);
         let needs = needs.map_err(Refusal::Unsupported)?;
         let mut route = Route { only: want.target, needs, ..self.route_within(&namespace, prompt) };
-        if let Some(policy) = self.python.as_ref().filter(|_| route.only.is_none()) {
+        if let Some(policy) = self.python.load_full().filter(|_| route.only.is_none()) {
             let now = self.local.clock.now();
             let question = self.local.context.price(prompt, &route, &[], now).question(prompt, now);
             if let Some(question) = question {
@@ -109,7 +110,9 @@ impl Requests {
                 let ServeAnswer::Item(item) = answer else { return None };
                 requests.tally.item(&item);
                 meter.item(&item);
-                if let (Some(policy), StreamItem::Finished(finish)) = (&requests.python, &item) {
+                if let StreamItem::Finished(finish) = &item
+                    && let Some(policy) = &*requests.python.load()
+                {
                     policy.observe(&Outcome::new(id, finish, requests.local.clock.now()));
                 }
                 Some(item)
@@ -141,7 +144,7 @@ impl Requests {
         let Local { engines, catalog, drain, context, clock, .. } = &*self.local;
         let route = engines.instance(request.placed.plan.prefill.engine).map(|it| {
             self.route_within(
-                catalog.namespace_on(it.engine.spec(), &request.prompt.model),
+                &catalog.namespace_on(it.engine.spec(), &request.prompt.model),
                 &request.prompt,
             )
         });

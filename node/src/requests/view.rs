@@ -4,7 +4,7 @@ use crate::actors::records::RecordsRef;
 use crate::clock::Clock;
 use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
-use frontend::{Cluster, Kept, RecordName, Served, ServedModel, Unkept, Want};
+use frontend::{Cluster, Kept, Loading, RecordName, Served, ServedModel, Unkept, Want};
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use protocol::event::{MemberState, MemberView};
@@ -22,27 +22,41 @@ pub(crate) struct View {
     pub(crate) records: RecordsRef,
 }
 
+impl View {
+    /// Whether an engine here or on another member would take a request.
+    fn can_serve(&self) -> bool {
+        let Local { catalog, engines, members, .. } = &*self.requests.local;
+        let routed = catalog.routed();
+        let serves = |view: &MemberView| {
+            view.state == MemberState::Alive
+                && view.engines.iter().any(|engine| routed.contains(&engine.routing))
+        };
+        let mut here = engines.running();
+        here.any(|it| it.is_measured() && !it.is_stopping())
+            || members.views.read().values().any(|view| view.node != members.id && serves(view))
+    }
+}
+
 impl Cluster for View {
     fn models(&self) -> Arc<[ServedModel]> {
         self.requests.local.catalog.models()
     }
 
     fn awaits(&self, model: Option<&str>) -> bool {
-        self.requests.local.catalog.awaits(model)
+        self.requests.local.catalog.awaits(model) || self.requests.local.engines.loading().is_some()
+    }
+
+    fn loading(&self) -> Option<Loading> {
+        let loading = self.requests.local.engines.loading()?;
+        (!self.can_serve() && !self.requests.jobs.stop().is_cancelled()).then_some(loading)
     }
 
     fn readiness(&self) -> Result<(), String> {
-        let Local { drain, catalog, engines, members, .. } = &*self.requests.local;
+        let Local { drain, catalog, .. } = &*self.requests.local;
         if drain.is_on() {
             return Err("this node is draining".into());
         }
-        let routed = catalog.routed();
-        let serves = |view: &MemberView| {
-            view.state == MemberState::Alive
-                && view.engines.iter().any(|engine| routed.contains(&engine.routing))
-        };
-        let here = engines.running().next().is_some();
-        if here || members.views.read().values().any(serves) {
+        if self.can_serve() {
             return Ok(());
         }
         let models = catalog.models();

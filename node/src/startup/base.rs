@@ -1,4 +1,4 @@
-//! The first stage of a start: all that can be refused before a model is loaded, such as a port in use.
+//! The first stage of a start: all that can be refused, such as a port in use.
 
 use crate::actors::dispatch::Dispatcher;
 use crate::actors::gossip;
@@ -27,7 +27,7 @@ pub(super) struct Base {
     pub(super) peers: Peers,
     pub(super) purge_log: Arc<PurgeLog>,
     pub(super) bucket: Option<Arc<Bucket>>,
-    pub(super) python: Option<policy::Policy>,
+    pub(super) python: Option<Arc<policy::Policy>>,
     pub(super) listeners: Listeners,
     pub(super) host: Arc<Host>,
     pub(super) dispatcher: Arc<Dispatcher>,
@@ -47,12 +47,8 @@ impl Base {
             dir.records.clone(),
             events.clone(),
         )?;
-        let (placement, folder) = (&config.placement, &config.node.data_dir);
-        let within = Duration::from_millis(placement.python_timeout_ms);
-        let python =
-            policy::Policy::start(&placement.policy, &placement.python, within, folder).await?;
-        let listeners = Listeners::bind(&config.http)?;
-        listeners.warn_of_unknown_tenants(config);
+        let python = config.placement.start_python(&config.node.data_dir).await?;
+        let listeners = Listeners::bind(config)?;
         let host = Arc::new(Host::default());
         let transfer = bind_transfer(config, &members, host.clone())?;
         let (commands, orders) = mpsc::channel(network::COMMANDS_MAX);
@@ -86,7 +82,6 @@ fn bind_transfer(
     members: &Members,
     host: Arc<Host>,
 ) -> Result<Arc<transfer::Transfer>, CliError> {
-    let throttle = config.transfer.throttle_mb_s;
     let config = transfer::TransferConfig {
         listen: config.cluster.listen,
         udp: config.transfer.udp,
@@ -99,7 +94,7 @@ fn bind_transfer(
             keep_alive: Duration::from_millis(1500),
             ..transfer::Limits::default()
         },
-        throttle_bytes_s: (throttle > 0.0).then_some((throttle * 1e6) as u64),
+        throttle_bytes_s: config.transfer.throttle_bytes_s(),
     };
     transfer::Transfer::bind(config, host).map_err(crate::bind::transfer_fault)
 }

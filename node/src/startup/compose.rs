@@ -15,6 +15,7 @@ use crate::actors::transfer_agent::{self, TransferAgent};
 use crate::admin::routes::{Parts, routes};
 use crate::blocks::bucket::Bucket;
 use crate::blocks::orders::Orders;
+use crate::blocks::pools::Pools;
 use crate::blocks::purges::Purges;
 use crate::blocks::removals::Removals;
 use crate::catalog::{Catalog, Learner};
@@ -24,25 +25,28 @@ use crate::cluster::heartbeat::Reporter;
 use crate::cluster::peers::Peers;
 use crate::cluster::reconnect::Search;
 use crate::cluster::watch::Watch;
+use crate::config::LiveConfig;
 use crate::data_dir::DataDir;
-use crate::engines::loaded::{EVENTS_MAX, Started, Starter};
+use crate::engines::loaded::EVENTS_MAX;
 use crate::engines::manager::Manager;
-use crate::engines::start::Served;
 use crate::engines::table::Engines;
+use crate::engines::tiers::Tiers;
 use crate::events::{Event, Events};
+use crate::outdated::Outdated;
 use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
 use crate::requests::view::View;
 use crate::startup::base::Base;
 use crate::startup::machines;
+use crate::startup::reload::Reloader;
 use crate::usage::{Accounting, UsageLedger};
+use arc_swap::ArcSwap;
 use audit::Audit;
 use common::CliError;
-use protocol::time::Span;
 use ractor::ActorRef;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use tokio::signal::unix::Signal;
 use tokio::sync::{Semaphore, mpsc};
 
 /// The parts that starting and stopping wait for.
@@ -59,8 +63,8 @@ pub(super) struct Composed {
 pub(super) async fn compose(
     dir: &DataDir,
     base: Base,
-    served: Served,
     peer: Option<String>,
+    hangups: Signal,
 ) -> Result<(Composed, Routes), CliError> {
     let Base {
         clock,
@@ -76,14 +80,16 @@ pub(super) async fn compose(
         network,
     } = base;
     let (config, members, (network, received)) = (&dir.config, &peers.members, network);
-    let (machines, context) = machines::build(dir, &members.membership(), &served, clock)?;
+    let (machines, context) = machines::build(dir, &members.membership(), clock)?;
     let admin_key = dir.admin_key()?;
     let audit = start_audit(dir, &events)?;
-    let missed_purges = purge_log.at_start(served.disks.values().map(|(tier, _)| &**tier))?;
     let ledger = UsageLedger::load(&dir.records)?;
     let cards = config.node.data_dir.join("cards");
-    let catalog = Arc::new(Catalog::new(served.models, &cards, members.roster.all().len() > 1));
-    let (engines, drain) = (Arc::<Engines>::default(), Arc::default());
+    let catalog = Arc::new(Catalog::new(&cards, members.roster.all().len() > 1));
+    let (engines, pools, drain) =
+        (Arc::<Engines>::default(), Arc::<Pools>::default(), Arc::default());
+    let (live, outdated) =
+        (LiveConfig::new(ArcSwap::from_pointee(config.clone())), Outdated::default());
 
     // The actors that run a pure machine.
     let supervisor = Supervisor::start(jobs.clone()).await?;
@@ -93,19 +99,15 @@ pub(super) async fn compose(
     };
     let router_shard = supervisor.spawn("router shard", RouterShard, state).await?;
     let state = block_manager::State {
-        stores: Driver::new(machines.stores, clock),
-        disks: served.disks.iter().map(|(storage, (tier, _))| (*storage, tier.clone())).collect(),
+        stores: Driver::new(Default::default(), clock),
+        disks: Default::default(),
+        pools: pools.clone(),
         engines: engines.clone(),
         dispatcher: dispatcher.clone(),
         callers: Default::default(),
     };
     let block_manager =
         BlockManagerRef(supervisor.spawn("block manager", BlockManager, state).await?);
-    block_manager.send(missed_purges);
-    served
-        .disks
-        .into_iter()
-        .for_each(|(storage, (_, told))| block_manager.follow_disk(storage, told));
     let ((membership, learnt), gossip) =
         (mpsc::unbounded_channel(), Driver::new(machines.gossip, clock));
     let state = gossip::State {
@@ -127,6 +129,7 @@ pub(super) async fn compose(
         catalog,
         engines,
         block_manager: block_manager.clone(),
+        pools: pools.clone(),
         bucket,
         drain,
         clock,
@@ -134,8 +137,8 @@ pub(super) async fn compose(
     let Local { catalog, engines, drain, .. } = &*local;
     let requests = Arc::new(Requests {
         local: local.clone(),
-        placement: config.placement.clone(),
-        python,
+        config: live.clone(),
+        python: python.into(),
         transfer: peers.transfer.clone(),
         purges: Arc::new(Purges::new(
             purge_log,
@@ -167,21 +170,27 @@ pub(super) async fn compose(
         admissions,
         duplicates: duplicates.clone(),
         requests: requests.clone(),
-        dram: served.dram,
     });
     let fetches = Fetches::new(block_manager.clone(), jobs.clone());
     let state = transfer_agent::State { peers: peers.clone(), fetches, services: services.clone() };
     let transfer_agent = supervisor.spawn("transfer agent", TransferAgent, state).await?;
     let reporter = Arc::new(Reporter {
+        config: live,
+        pools,
         engines: engines.clone(),
         catalog: catalog.clone(),
         block_manager: block_manager.clone(),
         dispatcher: dispatcher.clone(),
         drain: drain.clone(),
     });
-    let drain_within = Span::secs(config.node.drain_s.into());
-    let state =
-        frontend::State::new(listeners, drain_within, reporter.clone(), jobs.clone(), clock);
+    let state = frontend::State::new(
+        listeners,
+        outdated.clone(),
+        reporter.clone(),
+        events.clone(),
+        jobs.clone(),
+        clock,
+    );
     let frontend = supervisor.spawn("frontend", Frontend, state).await?;
     dispatcher.connect(Mailboxes {
         frontend: frontend.clone(),
@@ -191,12 +200,15 @@ pub(super) async fn compose(
         gossip,
         records: records.clone(),
     });
+    let manager = engine_manager(&requests, &reporter);
+    manager.balance().await;
+    reporter.report().await;
+    manager.apply();
     host.open(&services);
 
     let removals = Arc::new(Removals::new(block_manager, events));
     let view = Arc::new(View { requests: requests.clone(), records: RecordsRef::new(records) });
     let node = Composed { supervisor, frontend, view, reporter, removals, audit };
-    node.start_engines(served.engines);
     let watch = Watch {
         members: members.clone(),
         catalog: catalog.clone(),
@@ -209,32 +221,46 @@ pub(super) async fn compose(
     jobs.run("membership", watch.run(learnt));
     jobs.run("network-receive", gossip::receive(dispatcher, received));
     node.start_jobs(&peers, duplicates, config.cluster.advertise.clone(), peer);
+    let (reloads, asked) = mpsc::channel(1);
+    let reloader = Reloader {
+        args: dir.args.clone(),
+        requests: requests.clone(),
+        manager,
+        frontend: node.frontend.clone(),
+        audit: node.audit.clone(),
+        log_filter: dir.log_filter.clone(),
+        outdated: outdated.clone(),
+    };
+    jobs.run("reload", reloader.run(asked, hangups));
     let parts = Parts {
         admin_key,
         view: node.view.clone(),
         audit: node.audit.clone(),
         removals: node.removals.clone(),
         frontend: node.frontend.clone(),
-        engine_warnings: served.warnings,
+        reloads,
+        outdated,
     };
-    Ok((node, routes(parts, config)))
+    Ok((node, routes(parts)))
+}
+
+fn engine_manager(requests: &Requests, reporter: &Arc<Reporter>) -> Arc<Manager> {
+    let Requests { local, purges, events, jobs, .. } = requests;
+    let (members, clock) = (&local.members, local.clock);
+    Arc::new(Manager {
+        lineup: Default::default(),
+        tiers: Tiers::new(reporter.clone(), members.clone(), purges.clone(), clock).into(),
+        mail: Arc::new(Semaphore::new(EVENTS_MAX)),
+        reporter: reporter.clone(),
+        members: members.clone(),
+        purges: purges.clone(),
+        events: events.clone(),
+        jobs: jobs.clone(),
+        clock,
+    })
 }
 
 impl Composed {
-    fn start_engines(&self, engines: Vec<(Started, Starter)>) {
-        let Requests { local, events, jobs, .. } = &*self.view.requests;
-        let manager = Manager {
-            engines: local.engines.clone(),
-            block_manager: local.block_manager.clone(),
-            mail: Arc::new(Semaphore::new(EVENTS_MAX)),
-            reporter: self.reporter.clone(),
-            events: events.clone(),
-            jobs: jobs.clone(),
-            clock: local.clock,
-        };
-        engines.into_iter().for_each(|(started, starter)| manager.add(started, starter));
-    }
-
     /// Starts the jobs that can be restarted.
     fn start_jobs(
         &self,
@@ -272,7 +298,7 @@ impl Composed {
 /// Opens the audit log, and notes the start in it.
 fn start_audit(dir: &DataDir, events: &Events) -> Result<Arc<Audit>, CliError> {
     let folder = dir.config.node.data_dir.join("audit");
-    let keep = Duration::from_secs(u64::from(dir.config.audit.keep_days) * 86_400);
+    let keep = dir.config.audit.keep();
     let audit = Audit::start(folder.clone(), dir.records.clone(), keep, events.subscribe())
         .map_err(|error| {
             CliError::new(
@@ -280,12 +306,10 @@ fn start_audit(dir: &DataDir, events: &Events) -> Result<Arc<Audit>, CliError> {
                 "check the folder and its disk",
             )
         })?;
-    let rules =
-        dir.config.kv.tenants.iter().filter_map(|(name, it)| Some((name.clone(), it.max_age_s?)));
     events.publish(Event::Start {
         node: dir.node().to_string(),
         boot: dir.incarnation.counter,
-        max_age_s: rules.collect(),
+        max_age_s: dir.config.max_ages(),
     });
     Ok(Arc::new(audit))
 }

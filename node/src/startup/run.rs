@@ -4,9 +4,7 @@ use crate::actors::messages::FrontendMessage;
 use crate::clock::Clock;
 use crate::cluster::membership::Membership;
 use crate::cluster::network;
-use crate::config::Kind;
 use crate::data_dir::DataDir;
-use crate::engines;
 use crate::events::Event;
 use crate::requests::entry::Requests;
 use crate::requests::view::View;
@@ -26,66 +24,67 @@ use tokio::time::{sleep, timeout};
 const STOP_WITHIN: Duration = Duration::from_secs(5);
 /// Longest wait of a node without engines for the models of other members.
 const MODELS_WITHIN: Duration = Duration::from_secs(10);
+const LOADING_POLL: Duration = Duration::from_millis(5);
 
 /// Runs the node until it is told to stop. `peer` is the argument of `join`, with its addresses.
 pub(super) async fn run(
     dir: DataDir,
     mut membership: Membership,
     peer: Option<(String, Vec<SocketAddr>)>,
+    hangups: Signal,
 ) -> Result<(), CliError> {
     if membership.renew(Clock::unix()) {
         dir.save(&membership)?;
     }
-    let (config, cluster, (peer, addresses)) =
-        (dir.config.clone(), membership.cluster(), peer.unzip());
-    config.warn();
+    let (cluster, (peer, addresses)) = (membership.cluster(), peer.unzip());
+    dir.config.warn();
     let base = Base::open(&dir, membership).await?;
     base.dispatcher.to_network(network::Command::Dial(addresses.unwrap_or_default()));
-    // An external engine can load for many minutes. For the others, requests wait.
-    let external = config.engine.0.iter().any(|engine| matches!(engine.kind, Kind::Guest(_)));
-    let (loading, clock) = (external.then(|| base.listeners.say_loading()), base.clock);
-    let served = tokio::task::spawn_blocking(move || engines::start::start(&config, clock));
-    let served = served.await.map_err(CliError::bug)??;
-    drop(loading);
-    kernels::release_free_memory();
-    let (address, launchers, http) =
-        (base.listeners.local()?, served.launchers.clone(), &dir.config.http);
-    let (node, routes) = compose(&dir, base, served, peer).await?;
-    let requests = &node.view.requests;
-    let placeable = requests.jobs.stop().run_until_cancelled(placeable(&node));
-    tokio::join!(placeable, requests.purges.catch_up(requests.local.bucket.is_some()));
-    // Whoever gets an answer may stop the node in the next moment, and it shall end in good order.
-    let signals = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
+    let address = base.listeners.local()?;
+    let [term, int] = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
+    let (node, routes) = compose(&dir, base, peer, hangups).await?;
+    let Requests { jobs, local, config, .. } = &*node.view.requests;
+    if let (Ok(term), Ok(int)) = (term, int) {
+        jobs.run("signals", follow_signals(term, int, node.frontend.clone()));
+    }
     let _ = node.frontend.cast(FrontendMessage::Serve(routes));
-    requests.jobs.stop().run_until_cancelled(knows_a_model(&node.view)).await;
-    if let Some(model) = node.view.models().first() {
-        tracing::info!("try it: {}", example::curl(http, address, &model.name));
+    let loaded = jobs.stop().run_until_cancelled(loaded(&node)).await;
+    match loaded {
+        Some(Ok(())) => {
+            let http = &config.load().http;
+            if let Some(model) = node.view.models().first() {
+                tracing::info!("try it: {}", example::curl(http, address, &model.name));
+            }
+            let (url, id) = (http.url(address), dir.node());
+            // Who started it may have stopped reading; the node goes on.
+            let _unread = writeln!(std::io::stdout(), "ready {url} node={id} cluster={cluster}");
+        }
+        Some(Err(_)) => drop(node.frontend.cast(FrontendMessage::Leave { for_good: false })),
+        None => {}
     }
-    // Who started it may have stopped reading; the node goes on.
-    let _unread = writeln!(
-        std::io::stdout(),
-        "ready {} node={} cluster={cluster}",
-        http.url(address),
-        dir.node()
-    );
-    if let [Ok(term), Ok(int)] = signals {
-        requests.jobs.run("signals", follow_signals(term, int, node.frontend.clone()));
-    }
-    requests.jobs.stop().cancelled().await;
+    jobs.stop().cancelled().await;
+    let launchers: Vec<_> =
+        local.engines.all().values().filter_map(|it| it.launcher.get().cloned()).collect();
     let engines = futures::future::join_all(launchers.iter().map(|it| it.stop()));
-    tokio::join!(stop(node), engines).0
+    tokio::join!(stop(node), engines).0.and(loaded.unwrap_or(Ok(())))
 }
 
-/// Waits until the engines have measured their speed and the router knows them: until then nothing is placed here.
-async fn placeable(node: &Composed) {
+/// Waits until every engine has loaded or failed, and the router knows them. It is an error if all have failed.
+async fn loaded(node: &Composed) -> Result<(), CliError> {
     let local = &node.view.requests.local;
     let known = || {
         let engines = local.context.loads.node(&local.members.id).map(|own| own.view.engines.len());
-        local.engines.are_measured() && engines == Some(node.reporter.engine_reports().count())
+        engines == Some(node.reporter.engine_reports().count())
     };
-    while !known() {
-        sleep(Duration::from_millis(2)).await;
+    while local.engines.loading().is_some() || !known() {
+        sleep(LOADING_POLL).await;
     }
+    let failures = local.engines.all().into_values().map(|engine| engine.failed().cloned());
+    if let Some(first) = failures.collect::<Option<Vec<_>>>().into_iter().flatten().next() {
+        return Err(first);
+    }
+    knows_a_model(&node.view).await;
+    Ok(())
 }
 
 /// Waits until a node without an engine knows a model of other members, if there are any.

@@ -84,7 +84,8 @@ pub(crate) async fn send_paced(
     mut bytes: Bytes,
     send: &mut Sender,
 ) -> Result<(), FrameError> {
-    let Some(throttle) = &inner.throttle else {
+    let throttle = inner.throttle.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+    let Some(throttle) = throttle else {
         return send.send(bytes).await;
     };
     while !bytes.is_empty() {

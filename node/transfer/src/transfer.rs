@@ -51,7 +51,7 @@ pub(crate) struct Inner {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) issuer: NodeId,
     pub(crate) limits: Limits,
-    pub(crate) throttle: Option<Throttle>,
+    pub(crate) throttle: Mutex<Option<Arc<Throttle>>>,
     pub(crate) credits: Arc<Credits>,
     pub(crate) joins: Semaphore,
     pub(crate) paths: Paths,
@@ -123,7 +123,7 @@ impl Transfer {
             identity,
             host,
             issuer,
-            throttle: throttle_bytes_s.map(Throttle::new),
+            throttle: Mutex::new(throttle_bytes_s.map(Throttle::new).map(Arc::new)),
             credits: Credits::new(limits.block_streams_per_peer, limits.block_streams),
             joins: Semaphore::new(limits.joins),
             paths: Paths::new(&limits),
@@ -147,6 +147,12 @@ impl Transfer {
     /// Replaces what is said first on new connections: a renewed certificate, other addresses.
     pub fn set_hello(&self, hello: Hello) {
         *self.inner.hello.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(hello);
+    }
+
+    /// Changes [`TransferConfig::throttle_bytes_s`].
+    pub fn set_throttle(&self, bytes_s: Option<u64>) {
+        *self.inner.throttle.lock().unwrap_or_else(PoisonError::into_inner) =
+            bytes_s.map(Throttle::new).map(Arc::new);
     }
 
     /// Connects to a member ahead of need, so that the first request or fetch does not wait for a

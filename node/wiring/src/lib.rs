@@ -6,6 +6,7 @@
 mod backoff;
 mod connections;
 pub mod drain;
+pub mod reload;
 pub mod request;
 #[cfg(test)]
 mod tests;
@@ -13,6 +14,7 @@ mod tests;
 pub use backoff::Backoff;
 pub use connections::Connections;
 
+use protocol::block::{SlotId, StorageId};
 use protocol::disk::DiskOp;
 use protocol::event::{Contact, MemberView};
 use protocol::id::{EngineId, Incarnation, NodeId};
@@ -106,6 +108,8 @@ pub enum Delivery {
     CancelFetch(OpId),
     /// An operation for the NVMe tier, in this order; answered by [`kvstore::In::Disk`].
     Disk(DiskOp),
+    /// Give the memory of these DRAM slots back to the system.
+    Discard(StorageId, Vec<SlotId>),
     /// Write a block to the object store; answered by [`kvstore::In::Uploaded`].
     Upload(Box<kvstore::Upload>),
     /// What came of the order with this number.
@@ -226,6 +230,7 @@ fn from_store(effect: kvstore::Out, out: &mut Vec<Delivery>) {
         Out::Fetch(op) => out.push(Delivery::Fetch(op)),
         Out::CancelFetch(op) => out.push(Delivery::CancelFetch(op)),
         Out::Disk(op) => out.push(Delivery::Disk(op)),
+        Out::Discard(storage, slots) => out.push(Delivery::Discard(storage, slots)),
         Out::Upload(upload) => out.push(Delivery::Upload(upload)),
         Out::Done(call, done) => out.push(Delivery::Done(call, done)),
         Out::Event(event) => {

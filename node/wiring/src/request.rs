@@ -15,6 +15,7 @@ mod tests;
 pub use ask::Ask;
 pub use run::Run;
 
+use arc_swap::ArcSwap;
 use crashes::Crashes;
 use prefills::Prefills;
 use protocol::hash::RoutingKey;
@@ -63,9 +64,9 @@ pub struct Context {
     /// Members, loads and paths.
     pub loads: Loads,
     /// How this node places the requests that enter here.
-    pub policy: Policy,
+    pub policy: ArcSwap<Policy>,
     /// Percent of each engine here that tenants are guaranteed.
-    pub shares: BTreeMap<String, u8>,
+    pub shares: ArcSwap<BTreeMap<String, u8>>,
     crashes: Crashes,
     prefills: Prefills,
     seed: u64,
@@ -86,8 +87,8 @@ impl Context {
             incarnation,
             index,
             loads,
-            policy,
-            shares: BTreeMap::new(),
+            policy: ArcSwap::from_pointee(policy),
+            shares: ArcSwap::default(),
             crashes,
             prefills: Prefills::default(),
             seed,
@@ -116,12 +117,13 @@ impl Context {
             avoid,
             may_split: route.may_split && prompt.limits.max_tokens > 1,
         };
-        router::price(&self.index, &self.loads, &query, self.policy, now)
+        router::price(&self.index, &self.loads, &query, **self.policy.load(), now)
     }
 
     fn share(&self, tenant: &TenantId) -> Option<Share> {
+        let shares = self.shares.load();
         let (tenant, (_, percent)) =
-            self.shares.iter().enumerate().find(|(_, (name, _))| **name == tenant.0)?;
+            shares.iter().enumerate().find(|(_, (name, _))| **name == tenant.0)?;
         Some(Share { tenant, percent: *percent })
     }
 

@@ -11,7 +11,7 @@ use load::fleet::NodeOptions;
 use serde_json::{Value, json};
 use std::process::{Child, Command, Stdio};
 
-fn section(kind: &str, args: &str) -> String {
+pub(crate) fn section(kind: &str, args: &str) -> String {
     let args: Vec<&str> = args.split_whitespace().collect();
     format!(
         "kind = {kind:?}\nmodel = {:?}\n[engine.server]\ncommand = [{:?}]\nargs = {args:?}\n",
@@ -321,23 +321,31 @@ async fn a_node_runs_several_engines_and_models_and_goes_without_one_that_fails(
 }
 
 #[tokio::test]
-async fn while_its_engine_loads_a_node_says_so_and_a_join_waits() {
+async fn while_its_engine_loads_a_node_says_so_admits_others_and_forwards_to_them() {
     let (bench, (http, listen)) = (Bench::new(), ports());
     let loads = format!("--fake-load {}", bench.path("loaded").display());
     bench.file("a.toml", format!("[engine]\n{}", section("vllm", &loads)));
     let addresses = format!("--http 127.0.0.1:{http} --listen 127.0.0.1:{listen}");
     let first = bench.spawn(&format!("start --data-dir a --config a.toml {addresses}"));
-    let models = async || {
-        crate::kit::http().get(format!("http://127.0.0.1:{http}/v1/models")).send().await.ok()
-    };
+    let url = |path| format!("http://127.0.0.1:{http}/v1/{path}");
+    let models = async || crate::kit::http().get(url("models")).send().await.ok();
     assert_eq!(eventually("it answers", models).await.status(), 503);
-    bench.run(&format!("status --node {http}")).refused_with(1, &["loading its model"]);
-    let flags = format!("--token-file a/join-token --data-dir b --engine none {}", free_ports());
-    let second = bench.spawn(&format!("join 127.0.0.1:{listen} {flags}"));
-    eventually("it waits", async || second.stderr().contains("still loading").then_some(())).await;
+    let status = bench.run(&format!("status --node {http}"));
+    assert!(status.stdout.contains("engine vllm/0 here: loading"), "{status:?}");
+
+    let flags = format!("--token-file a/join-token --data-dir b --engine mock {}", free_ports());
+    let _second = bench.spawn(&format!("join 127.0.0.1:{listen} {flags}")).ready().await;
+    let body = json!({"messages": [{"role": "user", "content": "Hello"}], "max_tokens": 2});
+    eventually("it forwards", async || {
+        let answer = crate::kit::http().post(url("chat/completions")).json(&body).send().await;
+        (answer.unwrap().status() == 200).then_some(())
+    })
+    .await;
+    assert_eq!(first.stdout(), "");
     bench.file("loaded", "");
-    let _ready = (first.ready().await, second.ready().await);
-    assert_eq!(models().await.unwrap().status(), 200);
+    let _ready = first.ready().await;
+    let listed: Value = models().await.unwrap().json().await.unwrap();
+    assert_eq!(listed["data"].as_array().unwrap().len(), 2);
 }
 
 #[test]

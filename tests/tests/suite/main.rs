@@ -52,6 +52,7 @@ mod policies;
 mod pressure;
 mod purges;
 mod released;
+mod reloads;
 mod replay;
 mod requests;
 mod silence;

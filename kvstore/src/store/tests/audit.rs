@@ -80,7 +80,7 @@ impl Store {
 }
 
 fn check_uses(tier: &Tier, leases: &BTreeMap<SlotId, u32>, holds: &BTreeMap<SlotId, u32>) {
-    for slot in (0..tier.counts().total()).map(SlotId) {
+    for slot in (0..tier.capacity()).map(SlotId) {
         let want = [leases, holds].map(|counts| counts.get(&slot).copied().unwrap_or(0));
         assert_eq!(tier.uses(slot), (want[0], want[1]), "leases and holds of {slot:?}");
     }

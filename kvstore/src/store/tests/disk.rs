@@ -7,7 +7,7 @@ use protocol::disk::{DiskBlock, DiskEvent, DiskOp, DiskRead};
 
 #[derive(Default)]
 pub(crate) struct FakeDisk {
-    slots: u32,
+    pub(crate) slots: u32,
     /// The index: durable, by slot.
     pub(crate) records: BTreeMap<SlotId, DiskBlock>,
     /// The bytes.

@@ -142,7 +142,8 @@ fn a_guest_borrows_what_it_saved_and_fetches_only_what_it_lacks() {
 fn a_failed_disk_of_one_store_leaves_the_blocks_of_the_other_in_the_index() {
     let configs = [config(0, "a", 8, 4), config(1, "b", 8, 4)];
     let [a, b] = configs.each_ref().map(|config| config.engines[0].storage.id());
-    let mut guest = Guest { engine: EngineId(1), ..Guest::new(Stores::new(configs).unwrap()) };
+    let mut guest = Guest { engine: EngineId(1), ..Guest::new(Stores::default()) };
+    guest.store.configure(Time::ZERO, configs.into(), &mut Vec::new()).unwrap();
     guest.give(In::Disk(b, DiskEvent::Found(Vec::new())));
     let tokens = prompt(1, 65);
     let lease = guest.prepare(&tokens, 0).lease;
@@ -163,6 +164,26 @@ fn a_failed_disk_of_one_store_leaves_the_blocks_of_the_other_in_the_index() {
     );
     let out = guest.give(In::Disk(a, DiskEvent::Quarantined { reason: "EIO".into() }));
     assert_eq!(out, [Out::Event(BlockEvent::Cleared { holder: Holder::Nvme }), stored[0].clone()]);
+}
+
+#[test]
+fn a_closed_store_leaves_the_index_keeps_its_counters_and_its_late_answers_reach_no_other() {
+    let [a, b] = [config(0, "a", 8, 4), config(1, "b", 8, 4)];
+    let (mut guest, tokens, mut out) = (Guest::new(Stores::default()), prompt(1, 65), Vec::new());
+    guest.store.configure(Time::ZERO, vec![a.clone(), b.clone()], &mut out).unwrap();
+    let stored = [0, 1].map(|engine| {
+        guest.engine = EngineId(engine);
+        let lease = guest.prepare(&tokens, 0).lease;
+        guest.save(lease, &tokens, 0).unwrap().remove(0)
+    });
+    guest.store.configure(Time::ZERO, vec![b], &mut out).unwrap();
+    let cleared = Out::Event(BlockEvent::Cleared { holder: Holder::Dram });
+    assert!(out.ends_with(&[cleared, stored[1].clone()]), "{out:?}");
+    assert_eq!(guest.store.stats().iter().map(|it| it.counters.granted).sum::<u64>(), 2);
+    assert_eq!(
+        guest.give(In::Disk(a.storage(), DiskEvent::Quarantined { reason: "EIO".into() })),
+        []
+    );
 }
 
 /// A guest whose checkpoints have two pieces.

@@ -210,6 +210,31 @@ impl Run {
                 });
             }
             123 => drop(self.world.order(Order::Cancel(u64::from(a % 4)))),
+            124 if self.setup.dram > 0 => {
+                self.world.configure(|it| it.dram_slots = u32::from(a % 20) + 1);
+            }
+            125 if self.setup.nvme > 0 => {
+                self.world.reopen_disk(u32::from(a) % self.setup.nvme + 1);
+            }
+            126 => self.world.configure(|Config { retention, .. }| {
+                let max_age_s = Some(u32::from(b % 100) + 1).filter(|_| c.is_multiple_of(4));
+                let rules = crate::TenantRules {
+                    min_percent: c % 40,
+                    max_percent: Some(40 + c % 60),
+                    max_age_s,
+                };
+                retention.tenants =
+                    (a % 2 == 0).then(|| (TenantId::local().0, rules)).into_iter().collect();
+                retention.eviction =
+                    [crate::Eviction::Lru, crate::Eviction::Hazard][usize::from(b % 2)];
+                retention.dram_pin_percent = c % 90;
+            }),
+            127 => self.world.configure(|Config { engines, .. }| {
+                let second = EngineSpec { engine: EngineId(1), ..engines[0].clone() };
+                if engines.split_off(1).is_empty() {
+                    engines.push(second);
+                }
+            }),
             _ => self.world.advance(Span::millis(1)),
         }
     }
@@ -221,7 +246,7 @@ impl Run {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    prop::collection::vec((0..124u8, any::<u16>(), any::<u16>(), any::<u8>()), 1..350)
+    prop::collection::vec((0..128u8, any::<u16>(), any::<u16>(), any::<u8>()), 1..350)
 }
 
 proptest! {

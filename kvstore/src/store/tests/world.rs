@@ -25,6 +25,7 @@ fn done(out: Vec<Out>) -> Done {
 
 pub(crate) struct World {
     pub(crate) store: Store,
+    pub(crate) config: Config,
     pub(crate) now: Time,
     pub(crate) key: RoutingKey,
     pub(crate) storage: StorageId,
@@ -75,7 +76,8 @@ impl World {
             buggify: setup.buggify,
         };
         let mut world = Self {
-            store: Store::new(config).unwrap(),
+            store: Store::new(config.clone()).unwrap(),
+            config,
             now: Time::ZERO + Span::secs(1),
             key,
             storage: storage.id(),
@@ -134,6 +136,29 @@ impl World {
         done(self.give(In::Purge { call: 0, blocks: vec![blocks], tombstones: 1 }))
     }
 
+    pub(crate) fn configure(&mut self, change: impl FnOnce(&mut Config)) {
+        change(&mut self.config);
+        let wanted: Vec<_> = self.config.engines.iter().map(|spec| spec.engine).collect();
+        self.engines.retain(|id, _| wanted.contains(id));
+        wanted.iter().for_each(|id| _ = self.engines.entry(*id).or_default());
+        self.seqs.retain(|_, seq| wanted.contains(&seq.engine));
+        self.engine_ops.retain(|(id, _)| wanted.contains(id));
+        let mut out = Vec::new();
+        self.store.configure(self.now, &self.config, &mut out);
+        self.take(&out);
+    }
+
+    /// The NVMe tier ends in the middle of its work, and is opened with so many slots.
+    pub(crate) fn reopen_disk(&mut self, slots: u32) {
+        self.disk.pending.clear();
+        self.disk.slots = slots;
+        self.disk.records.retain(|slot, _| slot.0 < slots);
+        let mut out = Vec::new();
+        self.store.replace_disk(slots, &[], &mut out);
+        self.take(&out);
+        self.tell_found();
+    }
+
     pub(crate) fn advance(&mut self, span: Span) {
         self.now += span;
         let mut out = Vec::new();
@@ -158,6 +183,16 @@ impl World {
                     assert!(self.fetches.insert(op.op, (op, decided)).is_none());
                 }
                 Out::Disk(op) => self.disk_op(op),
+                Out::Discard(_, slots) => {
+                    for slot in slots {
+                        assert_eq!(
+                            self.store.dram.uses(slot),
+                            (0, 0),
+                            "a slot in use is discarded"
+                        );
+                        self.dram.write(self.store.dram.current(slot), None);
+                    }
+                }
                 Out::CancelFetch(op) => self.cancelled.push(op),
                 Out::Event(event) => self.event(event),
                 Out::ReadGranted { read, blocks } => self.read_granted(read, blocks),

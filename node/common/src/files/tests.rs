@@ -76,3 +76,19 @@ fn fuzz_encodings() {
         assert_eq!(to_utf8(saved).unwrap(), text.as_bytes());
     });
 }
+
+#[test]
+fn secrets_are_read_from_files_of_their_owner_only() {
+    use rustix::fs::{CWD, FileType, mknodat};
+    let folder = tempfile::tempdir().unwrap();
+    let [file, pipe] = ["file", "pipe"].map(|name| folder.path().join(name));
+    std::fs::write(&file, "x").unwrap();
+    let mode = |mode| std::fs::Permissions::from_mode(mode);
+    std::fs::set_permissions(&file, mode(0o600)).unwrap();
+    check_owner_only(&file, "keys").unwrap();
+    std::fs::set_permissions(&file, mode(0o640)).unwrap();
+    let told = |path| check_owner_only(path, "keys").unwrap_err().to_string();
+    assert!(told(&file).contains("other users can read keys"));
+    mknodat(CWD, &pipe, FileType::Fifo, 0o600.into(), 0).unwrap();
+    assert!(told(&pipe).contains("not a regular file"));
+}

@@ -42,25 +42,21 @@ fn a_late_read_is_given_back_and_a_released_lease_is_not_released_again() {
 }
 
 #[tokio::test]
-async fn what_a_tier_holds_arrives_before_any_request_and_its_other_events_in_order() {
+async fn a_tiers_events_arrive_in_order_until_it_ends() {
     let events = [
-        DiskEvent::Found(Vec::new()),
         DiskEvent::Written { op: OpId(1), durable: true },
         DiskEvent::Read { op: OpId(2), result: DiskRead::Corrupt },
         DiskEvent::Quarantined { reason: "EIO".into() },
+        DiskEvent::Found(Vec::new()),
     ];
     let ((actor, mut messages), (tier, told)) = (recorder().await, mpsc::unbounded_channel());
-    let block_manager = BlockManagerRef(actor);
-    tier.send(events[0].clone()).unwrap();
-    block_manager.follow_disk(StorageId(1), told);
-    block_manager.release(LeaseId(1));
-    events[1..].iter().for_each(|event| tier.send(event.clone()).unwrap());
-    let mut expected = events.map(Some).to_vec();
-    expected.insert(1, None);
-    for event in expected {
-        match messages.recv().await.unwrap() {
-            Message::Input(In::Disk(_, found), _) => assert_eq!(Some(found), event),
-            _ => assert_eq!(None, event),
-        }
+    events.iter().for_each(|event| tier.send(event.clone()).unwrap());
+    drop(tier);
+    BlockManagerRef(actor).follow_disk(StorageId(1), told).await;
+    for expected in events {
+        let message = messages.recv().await;
+        assert!(
+            matches!(message, Some(Message::Input(In::Disk(StorageId(1), event), _)) if event == expected)
+        );
     }
 }

@@ -9,7 +9,6 @@ use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use protocol::block::StorageId;
 use protocol::card::BlobDigest;
 use protocol::id::NodeId;
 use protocol::kv::{Call, Reply};
@@ -18,7 +17,6 @@ use protocol::time::Span;
 use protocol::wire::blocks::BlocksRequest;
 use protocol::wire::join::{Credentials, JoinAnswer, JoinRefusal, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -31,8 +29,6 @@ pub(crate) struct Services {
     pub(crate) admissions: Admissions,
     pub(crate) duplicates: Duplicates,
     pub(crate) requests: Arc<Requests>,
-    /// The DRAM pool of each storage namespace.
-    pub(crate) dram: BTreeMap<StorageId, Arc<kernels::Pool>>,
 }
 
 /// The cluster ports are bound before the other parts exist. Until [`Self::open`], nobody is served.
@@ -108,8 +104,8 @@ impl transfer::Host for Host {
     ) -> BoxFuture<'_, Vec<Option<ReadBlock>>> {
         Box::pin(async move {
             let Some(services) = self.services() else { return Vec::new() };
-            let Local { block_manager, drain, .. } = &*services.requests.local;
-            let pool = request.keys.first().and_then(|key| services.dram.get(&key.storage));
+            let Local { block_manager, pools, drain, .. } = &*services.requests.local;
+            let pool = request.keys.first().and_then(|key| pools.get(key.storage));
             let Some(pool) = pool else { return Vec::new() };
             let read = ReadId(self.reads.fetch_add(1, Ordering::Relaxed));
             let within = Span::millis(request.within_ms.into());

@@ -451,13 +451,20 @@ impl Ask {
         (node.view.incarnation == target.incarnation).then_some(node.view.state)
     }
 
-    /// Leaves a node that drains or seems gone, if there is a better place. Its stream would take
-    /// seconds to time out.
+    /// Whether the node of a placement still offers its engine.
+    fn is_offered(&self, placed: &Placed) -> bool {
+        let target = placed.plan.prefill;
+        let node = self.context.loads.node(&target.node);
+        node.is_some_and(|node| node.view.engines.iter().any(|it| it.engine == target.engine))
+    }
+
+    /// Leaves an engine that is being removed, or a node that drains or seems gone, if there is a better
+    /// place. The stream of a node that is gone would take seconds to time out.
     fn look_at_node(&mut self, now: Time, out: &mut Vec<Out>) {
         let Some(attempt) = &self.attempt else { return };
         let node = attempt.placed.plan.prefill.node;
         let mut avoid = self.context.loads.doubted(now);
-        let state = self.state_of(&attempt.placed);
+        let (state, offered) = (self.state_of(&attempt.placed), self.is_offered(&attempt.placed));
         let lives = matches!(state, Some(MemberState::Alive | MemberState::Draining));
         let seems_gone = node != self.context.me && (!lives || avoid.contains(&node));
         let silent = if seems_gone { attempt.silent.saturating_add(1) } else { 0 };
@@ -469,9 +476,11 @@ impl Ask {
             Some(MemberState::Draining) => Cause::Drained,
             // A mere suspicion does not end a request.
             _ if silent >= 2 && harmless => Cause::Lost,
+            Some(MemberState::Alive) if !offered => Cause::Drained,
             _ => return,
         };
-        avoid.push(node);
+        // Another engine of the same node may take over from one that is being removed.
+        avoid.extend((cause == Cause::Lost).then_some(node));
         let mut prompt = self.continued();
         if let Ok(placed) = self.place(&mut prompt, &avoid, now)
             && self.close(cause, Refusal::Gone, out).is_some()

@@ -252,6 +252,19 @@ fn a_stream_stays_on_a_draining_node_that_has_no_successor() {
 }
 
 #[test]
+fn a_stream_stays_on_a_removed_engine_until_there_is_another_even_on_the_same_node() {
+    let mut entry = Entry::streaming(1);
+    let place =
+        |entry: &Entry| entry.open.as_ref().map(|it| (it.placed.plan.prefill.engine, it.resumed));
+    entry.member(node(1), |view| view.engines.clear());
+    entry.wait(Span::secs(30));
+    assert_eq!(place(&entry), Some((EngineId(0), 0)));
+    entry.member(node(1), |view| view.engines[0].engine = EngineId(1));
+    entry.wait(Span::millis(200));
+    assert_eq!(place(&entry), Some((EngineId(1), 3)));
+}
+
+#[test]
 fn without_a_place_a_stream_waits_ten_seconds_for_one() {
     for comes_back in [true, false] {
         let mut entry = Entry::streaming(1);
