@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 struct HostPins {
     until: BTreeMap<PrefixHash, Time>,
+    /// The last block of each pinned range, whose checkpoint is pinned too.
+    ends: BTreeSet<PrefixHash>,
     /// Where each block is.
     held: BTreeMap<PrefixHash, BTreeSet<Holder>>,
     /// More was pinned at some time than the budget allows: nothing is promised from then on.
@@ -21,6 +23,8 @@ struct HostPins {
 pub(super) struct Pins {
     /// Blocks that may be pinned in the smallest tier: half of its slots.
     budget: usize,
+    /// Blocks that a checkpoint counts as.
+    pieces: usize,
     hosts: BTreeMap<usize, HostPins>,
 }
 
@@ -30,7 +34,9 @@ impl Pins {
         // Mischief evicts early on purpose, pinned blocks too.
         let budget = c.engine_slots.min(c.dram_slots.max(1)) / 2;
         let budget = if c.buggify { 0 } else { budget };
-        Self { budget: budget as usize, hosts: BTreeMap::new() }
+        let pieces =
+            crate::host::spec(scenario, Default::default()).storage.checkpoint_pieces() as usize;
+        Self { budget: budget as usize, pieces, hosts: BTreeMap::new() }
     }
 
     /// A granted request pins blocks.
@@ -42,7 +48,9 @@ impl Pins {
             let until = pins.until.entry(*name).or_default();
             *until = (*until).max(now + ttl);
         }
-        pins.over |= pins.until.len() > budget;
+        pins.ends.extend(names.last());
+        pins.ends.retain(|end| pins.until.contains_key(end));
+        pins.over |= pins.until.len() + pins.ends.len() * self.pieces > budget;
     }
 
     /// A block came or went.
