@@ -493,17 +493,6 @@ fn lease_fresh(
     let need = shape.first.saturating_sub(u32::try_from(ready).ok()?);
     let running = u32::try_from(state.leases.len()).unwrap_or(u32::MAX);
     let headroom = running.min(state.spec.slots / 8);
-    if state.tier.available() < need.saturating_add(headroom) {
-        return None;
-    }
-    let mut fresh = Vec::new();
-    while fresh.len() < need as usize {
-        let Some(slot) = state.tier.take(out) else {
-            // Blocks under an operation keep their ancestors from going.
-            fresh.iter().for_each(|slot: &SlotRef| state.tier.unlease(slot.slot));
-            return None;
-        };
-        fresh.push(slot);
-    }
-    Some(fresh)
+    let fits = state.tier.available() >= need.saturating_add(headroom) && state.tier.can_take(need);
+    fits.then(|| (0..need).filter_map(|_| state.tier.take(out)).collect())
 }

@@ -6,6 +6,7 @@ use crate::retain::{Claims, Rank, Stamp};
 use crate::turns::{UNKNOWN, Worth};
 use protocol::block::{BlockKey, SlotId, Tier as Name};
 use protocol::id::TenantId;
+use std::collections::BTreeMap;
 
 /// A tier is overloaded while so many times its size is expected back within a minute. Small
 /// conversations then stay before large ones, because more of them can be served in full.
@@ -106,6 +107,23 @@ impl Tier {
             (standing == 2, rank.pin.is_some(), standing, Rank { share: 0, ..*rank })
         };
         (0..self.order.shares.len()).filter_map(first).min_by_key(order).copied()
+    }
+
+    /// Whether so many slots can be taken now. Blocks under an operation keep their ancestors from going.
+    pub(crate) fn can_take(&self, slots: u32) -> bool {
+        let (mut leaves, mut parents) = (self.victims.iter().map(|(_, slot)| *slot), Vec::new());
+        let mut children_left = BTreeMap::new();
+        (self.pool.counts().free..slots).all(|_| {
+            let Some(slot) = parents.pop().or_else(|| leaves.next()) else { return false };
+            if let Some((parent, node)) =
+                self.node(slot).and_then(|it| it.parent.zip(self.node(it.parent?)))
+            {
+                let left = children_left.entry(parent).or_insert(node.children);
+                *left -= 1;
+                parents.extend((*left == 0 && self.pool.is_idle(parent)).then_some(parent));
+            }
+            true
+        })
     }
 
     /// Whether a copy of a block would break a pin, and its tenant has no guarantee that allows that.

@@ -194,3 +194,22 @@ prop_state_machine! {
     #[test]
     fn slots_are_where_the_model_says(sequential 1..60 => Test);
 }
+
+#[test]
+fn a_request_that_is_refused_evicts_nothing() {
+    let mut world = World::new(Setup { slots: 12, ..Setup::default() });
+    let (kept, busy, long) = (prompt(1, 65), prompt(2, 65), prompt(3, 16 * 9 + 1));
+    world.serve(&kept, 1);
+    let ask = world.ask(&busy, 1);
+    let lease = world.prepare(&busy, ask).unwrap().lease;
+    world.submit(lease);
+    while world.compute(lease, true) {}
+    world.release(lease);
+    // Only its last block is still being copied, which keeps the others too.
+    (0..3).for_each(|_| world.perform(0, true));
+    let ask = world.ask(&long, 1);
+    assert!(matches!(world.prepare(&long, ask), Err(protocol::prompt::Refusal::Busy { .. })));
+    assert_eq!(world.run(Name::Engine(EngineId(0)), &kept), 4);
+    world.perform_all();
+    world.serve(&long, 1);
+}
