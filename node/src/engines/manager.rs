@@ -16,6 +16,7 @@ use crate::events::{Event, Events};
 use crate::jobs::Jobs;
 use common::CliError;
 use parking_lot::Mutex;
+use protocol::event::MemberView;
 use protocol::id::EngineId;
 use protocol::op::EngineEvent;
 use protocol::plan::Role;
@@ -28,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use wiring::Backoff;
 use wiring::reload::{Lineup, Plan};
 
-/// Polling interval for the requests of an engine that is being removed.
+/// Polling interval while an engine is being removed.
 const DRAIN_POLL: Duration = Duration::from_millis(20);
 /// The blocks of a removed engine stay so long, so that the streams that have moved can fetch them.
 const LEND_FOR: Duration = Duration::from_secs(5);
@@ -140,6 +141,11 @@ impl Manager {
         }
         engines.down(id, None);
         block_manager.send(kvstore::In::Engine(id, EngineEvent::Died("it was removed".into())));
+        // The catalog takes every engine in a view for another node's.
+        let is_offered = |view: &MemberView| view.engines.iter().any(|it| it.engine == id);
+        while self.members.view_of(&self.members.id, is_offered) == Some(true) {
+            tokio::time::sleep(DRAIN_POLL).await;
+        }
         catalog.remove(id, &self.members.views.read());
         stop_server().await;
         engines.remove(id);

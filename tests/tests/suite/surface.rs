@@ -30,8 +30,20 @@ async fn status_has_the_documented_shape() {
     assert_eq!(
         keys(&status),
         [
-            "alone", "bucket", "cluster", "drain", "engines", "index", "jobs", "nodes", "nvme",
-            "records", "self", "warnings", "wire"
+            "alone",
+            "bucket",
+            "cluster",
+            "drain",
+            "engines",
+            "failed_engines",
+            "index",
+            "jobs",
+            "nodes",
+            "nvme",
+            "records",
+            "self",
+            "warnings",
+            "wire"
         ]
     );
     assert_eq!(status["self"], cluster.id(1).as_str());
