@@ -52,8 +52,9 @@ impl Answers {
     }
 
     fn note_move(&mut self, from: Target, to: Target, tokens: u32, now: Time) {
-        for (target, sign) in [(from, -1.0), (to, 1.0)] {
-            self.moves.insert(target, (self.moved(target, now) + Batch::one(tokens) * sign, now));
+        // A conversation loads its engine about half of the time. A larger share holds back moves that would pay.
+        for (target, share) in [(from, -0.5), (to, 0.5)] {
+            self.moves.insert(target, (self.moved(target, now) + Batch::one(tokens) * share, now));
         }
     }
 

@@ -93,9 +93,20 @@ fn a_burst_through_all_entry_nodes_overfills_no_batch_by_more_than_one() {
 fn an_engine_that_slows_down_gets_less_and_is_not_left_idle() {
     let mut scenario = scenario();
     scenario.faults.slow_from_s = 15;
-    let mut shares = settles(&turns(&scenario), 15);
+    let turns = turns(&scenario);
+    settles(&turns, 15);
+    // In tokens, because it gets the short answers.
+    let mut tokens = BTreeMap::<_, f64>::new();
+    for turn in turns.iter().filter(|it| it.at >= Span::secs(25)) {
+        *tokens.entry(turn.node).or_default() += f64::from(turn.output_tokens);
+    }
+    let mut shares: Vec<f64> =
+        tokens.values().map(|it| it / tokens.values().sum::<f64>()).collect();
     shares.sort_by(f64::total_cmp);
-    assert!((0.05..0.19).contains(&shares[0]) && shares[1] > 0.23, "{shares:?}");
+    assert!(
+        shares.len() == 4 && (0.05..0.19).contains(&shares[0]) && shares[1] > 0.23,
+        "{shares:?}"
+    );
 }
 
 #[test]
