@@ -106,8 +106,11 @@ impl DataDir {
         let identity = identity(dir, args)?;
         if args.new_identity {
             records.delete("cluster", b"self").map_err(database_error)?;
-            for member in records.keys("member").map_err(database_error)? {
-                records.delete("member", &member).map_err(database_error)?;
+            for kind in ["member", "entry"] {
+                let keys = records.keys(kind).map_err(database_error)?;
+                records
+                    .apply(kind, keys.into_iter().map(|key| (key, None)))
+                    .map_err(database_error)?;
             }
         }
         refuse_duplicate(dir, args.new_identity)?;

@@ -5,6 +5,7 @@ use crate::block::{BlockClass, Tier};
 use crate::hash::PrefixHash;
 use crate::id::{NodeId, RequestId, SessionId, TenantId};
 use crate::sign::{Keypair, Signature};
+use crate::tables::Exchange;
 use crate::time::Span;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -209,6 +210,8 @@ pub enum Call {
     Purges(Vec<Tombstone>, u64),
     /// Keep these counts, and tell yours after this key and up to this day.
     Usage(Vec<Usage>, Option<(UsageKey, u32)>),
+    /// Answered by [`Reply::Tables`]. Since version 7, which needs [`Self::Purges`] only for older peers.
+    Tables(Exchange),
 }
 
 /// The answer to a [`Call`].
@@ -222,4 +225,6 @@ pub enum Reply {
     Usage(Vec<Usage>),
     /// Why not, for people.
     Failed(String),
+    /// The caller's entries are durable and applied.
+    Tables(Exchange),
 }

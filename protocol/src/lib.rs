@@ -23,6 +23,7 @@ pub mod plan;
 pub mod prompt;
 pub mod sign;
 pub mod state;
+pub mod tables;
 pub mod time;
 pub mod trust;
 pub mod wire;

@@ -159,8 +159,19 @@ impl Records {
         kind: &str,
         changes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
     ) -> Result<(), RecordsError> {
+        self.apply_all(changes.into_iter().map(|(key, value)| (kind, key, value)))
+    }
+
+    /// [`Self::apply`] for records of several kinds.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn apply_all<'a>(
+        &self,
+        changes: impl IntoIterator<Item = (&'a str, Vec<u8>, Option<Vec<u8>>)>,
+    ) -> Result<(), RecordsError> {
         let mut batch = WriteBatch::default();
-        for (key, value) in changes {
+        for (kind, key, value) in changes {
             let place = place(kind, &key);
             match value {
                 Some(value) => {

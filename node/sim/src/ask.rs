@@ -10,7 +10,7 @@ use protocol::id::{NodeId, RequestId};
 use protocol::machine::Machine;
 use protocol::prompt::{Prompt, Refusal, StreamItem};
 use protocol::time::Span;
-use protocol::wire::handshake::VERSION;
+use protocol::wire::handshake::VERSION_6;
 use protocol::wire::serve::{ServeAnswer, ServeAsk, ServeRequest};
 use wiring::request::ask::{In, Out};
 use wiring::request::{Ask, Route};
@@ -63,7 +63,7 @@ impl World {
         self.refresh_central();
         let (now, mut route, reader, mut out) =
             (self.now, self.route(None), Reader::Client(prompt.id), Vec::new());
-        route.may_split = self.version(h) == VERSION;
+        route.may_split = self.version(h) >= VERSION_6;
         let external = self.external.clone();
         let Some(live) = self.live(h) else { return };
         if let Some(policy) = external {
@@ -77,7 +77,7 @@ impl World {
     /// An attempt arrives in the last release's wire version. A node of that release continues a
     /// preempted answer by itself, and only there.
     pub(crate) fn serve_on_behalf(&mut self, h: usize, stream: StreamId, request: ServeRequest) {
-        let only = self.hosts.get(h).filter(|host| host.version < VERSION).map(|host| host.id);
+        let only = self.hosts.get(h).filter(|host| host.version < VERSION_6).map(|host| host.id);
         let (now, route, mut out) = (self.now, self.route(only), Vec::new());
         let Some(live) = self.live(h) else { return };
         let ask = Ask::on_behalf(live.requests.clone(), request, route, now, &mut out);
@@ -142,7 +142,7 @@ impl World {
                     let attempt = self.asking(h, id).and_then(|asking| asking.prefill.take());
                     self.cancel(h, attempt);
                 }
-                (Out::Announce(placed), _) if self.version(h) == VERSION => {
+                (Out::Announce(placed), _) if self.version(h) >= VERSION_6 => {
                     self.mail(h, Mail::Gossip(Box::new(gossip::In::Placed(placed))));
                 }
                 (Out::Announce(_) | Out::Late(_) | Out::HandoffFailed(_), _) => {}
@@ -161,14 +161,14 @@ impl World {
         let target = request.placed.plan.prefill.node;
         let here = self.hosts.get(h).is_some_and(|host| host.id == target);
         let version = self.agreed(h, &target);
-        let is_older = self.version(h) < VERSION;
+        let is_older = self.version(h) < VERSION_6;
         let Some(asking) = self.asking(h, id) else { return };
         let (forwarded, blocked) = (asking.ask.is_on_behalf(), asking.blocked);
         if is_older && asking.started && !here {
             // The last release continues no stream on another node.
             return self.ask_in(h, id, In::Stop);
         }
-        self.watch_placed(h, &request, if here { VERSION } else { version });
+        self.watch_placed(h, &request, if here { VERSION_6 } else { version });
         let attempt = match here {
             true => match self.start_run(h, request, Sink::Ask(id), forwarded) {
                 Ok(ticket) => Attempt::Here(ticket),
@@ -241,7 +241,7 @@ impl World {
             }
             (Reader::Client(request), _) => self.client_refused(request, Refusal::Gone),
             (Reader::Older(stream), answer) => {
-                let answer = answer.for_version(VERSION - 1);
+                let answer = answer.for_version(VERSION_6 - 1);
                 answer.into_iter().for_each(|answer| self.answer(h, stream, &answer));
             }
         }

@@ -106,6 +106,11 @@ impl World {
                 return self.end_fetch(h, id);
             }
         };
+        let source =
+            self.live(h).and_then(|live| live.roster.get(&live.fetches.get(&id)?.op.from).copied());
+        if let (Fetched::Verified(..), Some(source)) = (&result, source) {
+            self.watch_arrival(h, id, key, self.watch.purges.computed(source, &key));
+        }
         if matches!(result, Fetched::Corrupt) {
             self.lied(h, id);
         } else if let Some(fetching) = self.live(h).and_then(|live| live.fetches.get_mut(&id)) {

@@ -10,6 +10,7 @@ mod hooks;
 mod index;
 mod members;
 mod pins;
+mod purges;
 mod queue;
 mod quiet;
 mod records;
@@ -40,9 +41,9 @@ pub struct Violation {
 }
 
 /// Names of all checkers.
-pub const CHECKERS: [&str; 15] = [
+pub const CHECKERS: [&str; 17] = [
     "slots", "writes", "bytes", "answers", "accounts", "pins", "queue", "members", "disk", "index",
-    "leases", "liveness", "wire", "records", "attempts",
+    "leases", "liveness", "wire", "records", "attempts", "purges", "tables",
 ];
 
 /// What a run measures.
@@ -77,6 +78,8 @@ pub(crate) struct Figures {
     /// Tokens that indexes credit to running nodes, and of these the ones that they lack.
     pub(crate) credited: u64,
     pub(crate) overcredited: u64,
+    pub(crate) purges_applied: u64,
+    pub(crate) objects_read: u64,
     pub(crate) record_calls: u64,
     pub(crate) records_safe: u64,
     pub(crate) records_confirmed: u64,
@@ -108,6 +111,7 @@ pub(crate) struct Watch {
     slots: slots::Slots,
     writes: writes::Writes,
     pins: pins::Pins,
+    pub(crate) purges: purges::Purges,
     queue: queue::Order,
     pub(crate) members: members::Lives,
     disk: disk::Disks,
@@ -128,6 +132,7 @@ impl Watch {
             slots: slots::Slots::default(),
             writes: writes::Writes::default(),
             pins: pins::Pins::new(scenario),
+            purges: purges::Purges::default(),
             queue: queue::Order::new(scenario),
             members: members::Lives::default(),
             disk: disk::Disks::new(scenario),

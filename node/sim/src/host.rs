@@ -18,7 +18,7 @@ use protocol::plan::{EngineProfile, Profile};
 use protocol::sign::Keypair;
 use protocol::time::{Span, Time};
 use protocol::trust::{MemberCert, UnixTime, cluster_of};
-use protocol::wire::handshake::{VERSION, VERSION_MIN};
+use protocol::wire::handshake::{VERSION, VERSION_6, VERSION_MIN};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wiring::request::Context;
@@ -83,6 +83,7 @@ pub(crate) struct Live {
     pub(crate) requests: Arc<Context>,
     pub(crate) store: kvstore::Store,
     pub(crate) state: state::State,
+    pub(crate) tables: Option<crate::tables::Running>,
     pub(crate) admission: router::admission::Queue,
     pub(crate) engines: BTreeMap<EngineId, EngineBox>,
     pub(crate) dram: Dram,
@@ -143,6 +144,7 @@ pub(crate) struct Host {
     pub(crate) medium: Medium,
     /// Its durable records, on the same disk.
     pub(crate) records: crate::records::Folder,
+    pub(crate) tables: crate::tables::Stored,
     /// A second process on a copy of another's folder.
     pub(crate) is_twin: bool,
     /// Tells lies.
@@ -237,6 +239,7 @@ impl Host {
             clock_error: 0,
             medium,
             records: crate::records::Folder::default(),
+            tables: Default::default(),
             is_twin: false,
             is_liar: false,
             is_newer: false,
@@ -281,6 +284,7 @@ pub(crate) fn boot(
         retention: kvstore::Retention {
             eviction: c.eviction,
             prefetch: c.prefetch,
+            bucket: c.bucket && version >= VERSION_6,
             ..Default::default()
         },
         buggify,
@@ -301,7 +305,7 @@ pub(crate) fn boot(
             gossip::Config {
                 version,
                 level,
-                profile: gossip.profile.filter(|_| version == VERSION),
+                profile: gossip.profile.filter(|_| version >= VERSION_6),
                 ..gossip
             },
             now,
@@ -310,6 +314,7 @@ pub(crate) fn boot(
         requests: Arc::new(requests),
         store,
         state: state::State::new(state::Config::new(keypair.node(), incarnation), now, records),
+        tables: None,
         admission,
         engines,
         dram: Dram::new(c.dram_slots, c.block_bytes),

@@ -1,8 +1,7 @@
 //! The simulated world: whole clusters in one deterministic process.
 //!
-//! Every node is the real pure machines (gossip, router, block manager, replicated records, admission,
-//! mock engine) and
-//! the real NVMe tier on a simulated disk, joined by the real wiring; every frame between nodes is
+//! Every node is the real pure machines (gossip, router, block manager, replicated records, tables,
+//! admission, mock engine) and the real NVMe tier on a simulated disk, joined by the real wiring; every frame between nodes is
 //! encoded and decoded; DRAM and disks hold real bytes. Time is virtual, and everything that is
 //! random (delays, faults, load) follows from a seed: equal seeds and scenarios give equal digests.
 //!
@@ -15,6 +14,7 @@
 
 mod ask;
 mod blocks;
+mod bucket;
 mod central;
 mod check;
 mod clerks;
@@ -38,6 +38,7 @@ mod samples;
 mod scenario;
 mod settle;
 mod shrink;
+mod tables;
 mod topic;
 mod trace;
 mod upgrades;

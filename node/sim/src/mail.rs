@@ -5,7 +5,7 @@ use crate::run::Ticket;
 use batch::mock;
 use protocol::block::SlotRef;
 use protocol::disk::{DiskEvent, DiskOp};
-use protocol::id::{EngineId, RequestId};
+use protocol::id::{EngineId, NodeId, RequestId};
 use protocol::op::{FetchOp, Grant, LeaseId, OpId, ReadId, Readable};
 use protocol::prompt::{Prompt, Refusal};
 use std::sync::Arc;
@@ -23,6 +23,8 @@ pub(crate) enum Part {
     Tasks,
     State,
     Records,
+    Tables,
+    Bucket,
 }
 
 impl Part {
@@ -38,6 +40,8 @@ impl Part {
             Self::Tasks => 7,
             Self::State => 80,
             Self::Records => 81,
+            Self::Tables => 82,
+            Self::Bucket => 83,
             Self::Engine(engine) => 8 + u64::from(engine.0),
         }
     }
@@ -52,6 +56,12 @@ pub(crate) enum Mail {
     State(Box<state::In>),
     /// The thread of durable records has done this now.
     Record(Box<state::DiskOp>),
+    Tables(Box<tables::In>),
+    /// The same for a batch of the tables.
+    Batch(Box<tables::Batch>),
+    /// The bucket does this now.
+    Put(Box<kvstore::Upload>),
+    Get(Box<FetchOp>),
     Admission(router::admission::In),
     /// With the life of the engine that the sender believes in.
     Engine(EngineId, u32, Box<mock::In>),
@@ -76,7 +86,9 @@ impl Mail {
             Self::Store(_) => Part::Store,
             Self::Admission(_) => Part::Admission,
             Self::State(_) => Part::State,
-            Self::Record(_) => Part::Records,
+            Self::Record(_) | Self::Batch(_) => Part::Records,
+            Self::Tables(_) => Part::Tables,
+            Self::Put(_) | Self::Get(_) => Part::Bucket,
             Self::Engine(engine, ..) | Self::Copy(engine, ..) => Part::Engine(*engine),
             Self::Fetch(_) | Self::CancelFetch(_) => Part::Fetcher,
             Self::Disk(_) | Self::DiskAnswer(..) => Part::Disk,
@@ -102,6 +114,8 @@ pub(crate) enum Timer {
     Unreached(u64, u64),
     /// Likewise for a fetch.
     Unfetched(OpId),
+    /// The time for the call with this number is over.
+    Unanswered(NodeId, u64),
     /// An engine's supervisor starts it again.
     EngineUp(EngineId, u32),
     /// A disk that was given up is tried again.
@@ -139,6 +153,17 @@ pub(crate) enum Event {
     /// Another node's attempt to connect for gossip arrives.
     Dialled {
         by: usize,
+    },
+    /// A call arrives from a host in one of its lives, with its number there.
+    Call {
+        from: (usize, u64, u64),
+        bytes: Vec<u8>,
+    },
+    /// Its reply.
+    Reply {
+        from: NodeId,
+        number: u64,
+        bytes: Vec<u8>,
     },
     /// A prompt arrives at its entry node.
     Asked(Box<Prompt>),
@@ -181,6 +206,8 @@ impl Event {
             Self::Closed { stream, .. } => (*stream << 10) | 310,
             Self::Topic { from, .. } => ((*from as u64) << 10) | 320,
             Self::Dialled { by } => ((*by as u64) << 10) | 330,
+            Self::Call { .. } => 336,
+            Self::Reply { .. } => 337,
             Self::Asked(_) => 338,
             Self::Left(_) => 339,
             Self::Timer(_) => 340,

@@ -78,11 +78,19 @@ pub enum Plant {
     IgnoreVersion,
     /// A prompt runs alone, and can be banned, from its first crash on.
     BanEarly,
+    /// A purge is stored and confirmed, but removes nothing.
+    SkipPurge,
+    /// Blocks are fetched from a peer that may have missed a purge.
+    SkipShare,
+    /// Objects are read from the bucket although they were purged.
+    IgnoreMarks,
+    /// A disk reports entries of the tables as durable that it never wrote.
+    AckBatch,
 }
 
 impl Plant {
     /// All of them.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 31] = [
         Self::SlotTwice,
         Self::OldGeneration,
         Self::NeverRelease,
@@ -110,6 +118,10 @@ impl Plant {
         Self::AttemptLeftOpen,
         Self::IgnoreVersion,
         Self::BanEarly,
+        Self::SkipPurge,
+        Self::SkipShare,
+        Self::IgnoreMarks,
+        Self::AckBatch,
     ];
 
     /// The checkers of which one must find it.
@@ -125,6 +137,8 @@ impl Plant {
             Self::AttemptLeftOpen => &["attempts"],
             Self::IgnoreVersion => &["wire"],
             Self::BanEarly => &["answers"],
+            Self::SkipPurge | Self::SkipShare | Self::IgnoreMarks => &["purges"],
+            Self::AckBatch => &["tables"],
             Self::Miscount => &["accounts"],
             Self::SkipDigest => &["bytes", "answers"],
             Self::TrustDram => &["bytes", "answers"],
@@ -175,6 +189,15 @@ impl Plant {
                 scenario.cluster.speedup = 1.0;
                 scenario.workload.output_tokens = 400;
                 scenario.faults.engine_deaths_per_minute = 240.0;
+            }
+            Self::SkipPurge | Self::SkipShare | Self::IgnoreMarks | Self::AckBatch => {
+                scenario.cluster.bucket = self == Self::IgnoreMarks;
+                scenario.cluster.speedup = 1.0;
+                scenario.workload.system_tokens = 2000;
+                scenario.faults.purges_per_minute = 60.0;
+                // Only the tables wait for the slow disk.
+                scenario.cluster.nvme_slots = 0;
+                scenario.faults.disk_slow = 0.3;
             }
             Self::Starve => {
                 scenario.nodes = 2;
@@ -261,6 +284,22 @@ impl Planted {
 }
 
 impl World {
+    pub(crate) fn plant_skips_purge(&mut self) -> bool {
+        self.planted.strikes(Plant::SkipPurge, 3, 1000)
+    }
+
+    pub(crate) fn plant_skips_share(&self) -> bool {
+        self.planted.is(Plant::SkipShare)
+    }
+
+    pub(crate) fn plant_ignores_marks(&self) -> bool {
+        self.planted.is(Plant::IgnoreMarks)
+    }
+
+    pub(crate) fn plant_skips_batch(&mut self) -> bool {
+        self.planted.strikes(Plant::AckBatch, 3, 1)
+    }
+
     pub(crate) fn plant_gossip(&mut self, h: usize, effect: gossip::Out) -> Vec<gossip::Out> {
         let gossip::Out::Member(view) = &effect else { return vec![effect] };
         let (node, incarnation) = (view.node, view.incarnation);

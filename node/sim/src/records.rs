@@ -37,18 +37,24 @@ impl World {
 
     /// An operation for the thread: what it writes is durable after a while, if the process lives.
     pub(crate) fn record_op(&mut self, h: usize, op: DiskOp) {
+        let takes = self.write_time();
+        self.mail_after(h, takes, Mail::Record(Box::new(op)));
+    }
+
+    pub(crate) fn write_time(&mut self) -> Span {
         let slow =
             self.stormy && self.fates.of("slow records").share(self.scenario.faults.disk_slow);
         let most = if slow { Span::secs(1) } else { WRITE_WITHIN };
-        let takes = self.local.span(Span(50_000), most);
-        self.mail_after(h, takes, Mail::Record(Box::new(op)));
+        self.local.span(Span(50_000), most)
+    }
+
+    pub(crate) fn write_fails(&mut self) -> bool {
+        self.stormy && self.fates.of("records").share(self.scenario.faults.disk_sync_errors)
     }
 
     /// It is done.
     pub(crate) fn record_done(&mut self, h: usize, op: DiskOp) {
-        let wall = self.wall(h);
-        let share = self.scenario.faults.disk_sync_errors;
-        let fails = self.stormy && self.fates.of("records").share(share);
+        let (wall, fails) = (self.wall(h), self.write_fails());
         match op {
             DiskOp::Write { write, record } => {
                 let lies = self.plant_skips_record();
@@ -71,6 +77,7 @@ impl World {
     pub(crate) fn lose_records(&mut self, h: usize) {
         if let Some(host) = self.hosts.get_mut(h) {
             host.records.0.clear();
+            host.tables = Default::default();
         }
         let hosts = &self.hosts;
         self.watch.records.disk_lost(self.now, |id| copies(hosts, id));

@@ -81,6 +81,8 @@ fn figures(world: &World) -> BTreeMap<String, f64> {
         ("peers_incompatible", f.incompatible),
         ("false_deaths", f.false_deaths),
         ("false_removals", f.false_removals),
+        ("purges_applied", f.purges_applied),
+        ("objects_read", f.objects_read),
         ("record_calls", f.record_calls),
         ("records_safe", f.records_safe),
         ("records_confirmed", f.records_confirmed),

@@ -306,6 +306,7 @@ impl World {
         }
         self.watch_member(h, view);
         self.members_seen(h, view);
+        self.tell_tables(h, view);
     }
 
     /// A node could not be reached: no placements there until a way to it works again.

@@ -11,7 +11,7 @@ use protocol::op::{Grant, Kv, LeaseId};
 use protocol::prompt::Refusal;
 use protocol::time::Time;
 use protocol::wire::encode;
-use protocol::wire::handshake::VERSION;
+use protocol::wire::handshake::VERSION_6;
 use protocol::wire::serve::{ServeAnswer, ServeAsk, ServeRequest};
 use router::admission;
 use wiring::request::run::{self, In, Out};
@@ -57,7 +57,7 @@ impl World {
         let Ok(ServeAsk { request, .. }) = ServeAsk::decode(bytes, version) else {
             return self.watch.found("wire", h, "a prompt cannot be decoded in the agreed version");
         };
-        if version < VERSION {
+        if version < VERSION_6 {
             return self.serve_on_behalf(h, stream, request);
         }
         match self.start_run(h, request, Sink::Stream(stream), true) {
@@ -106,6 +106,7 @@ impl World {
         forwarded: bool,
     ) -> Result<Ticket, ServeAnswer> {
         let (now, key, mut out) = (self.now, self.key.clone(), Vec::new());
+        let bucket = self.has_bucket(h);
         let mut reports = self.engine_reports(h).into_iter();
         let report = reports.find(|report| report.engine == request.placed.plan.prefill.engine);
         let (report, live) = report.zip(self.live(h)).ok_or(ServeAnswer::Refused(Refusal::Gone))?;
@@ -113,7 +114,7 @@ impl World {
             context: report.context,
             owns_kv: false,
             shares_kv: true,
-            bucket: false,
+            bucket,
             load: forwarded.then_some(report.load),
             // A host's engines share one queue.
             requests: live.admission.stats().requests() / live.engines.len().max(1) as u64,
@@ -173,7 +174,7 @@ impl World {
                 (Out::Enqueue(arrival), _) => {
                     self.mail(h, Mail::Admission(admission::In::Arrive(arrival)));
                 }
-                (Out::Probe(..), _) => self.run_in(h, ticket, In::Probed(0)),
+                (Out::Probe(cached, _), _) => self.probe_bucket(h, ticket, cached),
                 (Out::Queue(input), _) => self.mail(h, Mail::Admission(input)),
                 (Out::Leave(ticket), _) => {
                     self.mail(h, Mail::Admission(admission::In::Cancel(ticket)));
@@ -201,6 +202,14 @@ impl World {
                 (Out::Answer(answer), Sink::Stream(stream)) => self.answer(h, stream, &answer),
             }
         }
+    }
+
+    fn probe_bucket(&mut self, h: usize, ticket: Ticket, cached: u32) {
+        let storage = crate::host::spec(&self.scenario, EngineId(0)).storage;
+        let keys = self.running(h, ticket).map(|it| it.run.uncached_blocks(&storage, cached));
+        let (found, size) =
+            (self.search_bucket(h, &keys.unwrap_or_default()) as u32, storage.block_tokens);
+        self.run_in(h, ticket, In::Probed((cached / size + found) * size));
     }
 
     fn submit(&mut self, h: usize, ticket: Ticket, grant: Grant) {

@@ -60,6 +60,8 @@ pub struct Cluster {
     pub nvme_slots: u32,
     /// Microseconds of each operation of that disk (40).
     pub nvme_op_us: u64,
+    /// All nodes write their blocks to object storage, and read them from there (false).
+    pub bucket: bool,
     /// The eviction policy: `hazard` or `lru` (`hazard`).
     pub eviction: kvstore::Eviction,
     /// Blocks are read from disk before their turn is expected back (true).
@@ -200,6 +202,7 @@ impl Default for Cluster {
             dram_slots: 1024,
             nvme_slots: 2048,
             nvme_op_us: 40,
+            bucket: false,
             eviction: kvstore::Eviction::default(),
             prefetch: true,
             max_batch: 16,

@@ -1,10 +1,10 @@
-//! Nodes of the last release, their upgrade, and the rollback.
+//! Nodes of an older release, their upgrade, and the rollback.
 
 use crate::mail::Event;
 use crate::world::World;
 use protocol::id::NodeId;
 use protocol::time::Span;
-use protocol::wire::handshake::{VERSION, VERSION_MIN};
+use protocol::wire::handshake::VERSION;
 
 impl World {
     /// The newest wire version that a host's release speaks.
@@ -22,7 +22,7 @@ impl World {
         let f = &self.scenario.faults;
         let changes = [
             ("upgrades", f.upgrades_per_minute, VERSION),
-            ("downgrades", f.downgrades_per_minute, VERSION_MIN),
+            ("downgrades", f.downgrades_per_minute, f.older_wire()),
         ];
         for (kind, rate, version) in changes {
             // Operators may go back only until the level has risen.

@@ -33,7 +33,7 @@ impl World {
         for (h, host) in self.hosts.iter_mut().enumerate() {
             host.is_liar = h < faults.liars as usize;
             if h < faults.older_nodes as usize {
-                host.version = VERSION_MIN;
+                host.version = faults.older_wire();
             }
             host.is_newer = h >= nodes.saturating_sub(faults.newer_nodes as usize);
         }
@@ -93,6 +93,7 @@ impl World {
         let wall = gossip::In::WallClock(UnixTime(self.wall(h)));
         self.mail(h, Mail::Gossip(Box::new(wall)));
         self.introduce(h);
+        self.start_tables(h);
         self.open_disk(h);
         let phase = Span(self.boots.below(REPORT_EVERY.0));
         self.timer(h, phase, Timer::Report);
@@ -374,6 +375,7 @@ impl World {
         }
         self.identity_weather();
         self.release_weather();
+        self.purge_weather();
     }
 
     fn identity_weather(&mut self) {

@@ -6,6 +6,7 @@
 //! really are.
 
 use crate::External;
+use crate::bucket::Object;
 use crate::central::Central;
 use crate::check::Watch;
 use crate::clerks::Clerks;
@@ -19,11 +20,12 @@ use crate::plant::Planted;
 use crate::queue::Queue;
 use crate::scenario::Scenario;
 use batch::mock;
+use protocol::block::BlockKey;
 use protocol::event::{BlockEvent, Heartbeat, MemberState};
 use protocol::hash::{RoutingKey, tenant_salt};
 use protocol::machine::Machine;
 use protocol::time::{Span, Time};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use wiring::request::{ask, run};
 use wiring::{Delivery, Effect, Input};
@@ -49,6 +51,7 @@ pub(crate) struct World {
     pub(crate) queue: Queue<Planned>,
     pub(crate) hosts: Vec<Host>,
     pub(crate) net: Net,
+    pub(crate) objects: BTreeMap<BlockKey, Object>,
     pub(crate) clients: Clients,
     pub(crate) clerks: Clerks,
     pub(crate) watch: Watch,
@@ -86,6 +89,7 @@ impl World {
             queue: Queue::new(),
             hosts: Vec::new(),
             net: Net::new(scenario.network.clone(), seed),
+            objects: BTreeMap::new(),
             clients: Clients::new(scenario, seed),
             clerks: Clerks::new(scenario, seed),
             watch: Watch::new(scenario),
@@ -224,6 +228,8 @@ impl World {
             Event::Closed { stream, peer } => self.stream_closed(h, stream, peer),
             Event::Topic { from, bytes } => self.topic_arrives(h, from, &bytes),
             Event::Dialled { by } => self.connect(by, h),
+            Event::Call { from, bytes } => self.call_arrives(h, from, &bytes),
+            Event::Reply { from, number, bytes } => self.call_ends(h, from, number, Some(&bytes)),
             Event::Asked(prompt) => self.serve(h, *prompt),
             Event::Left(request) => {
                 self.ask_of(h, request)
@@ -242,10 +248,14 @@ impl World {
             Mail::Store(input) => self.store_in(h, *input),
             Mail::State(input) => self.state_in(h, *input),
             Mail::Record(op) => self.record_done(h, *op),
+            Mail::Tables(input) => self.tables_in(h, Some(*input)),
+            Mail::Batch(batch) => self.batch_written(h, *batch),
+            Mail::Put(upload) => self.put_object(h, *upload),
+            Mail::Get(op) => self.get_objects(h, &op),
             Mail::Admission(input) => self.admission_in(h, input),
             Mail::Engine(engine, life, input) => self.engine_in(h, engine, life, *input),
             Mail::Copy(engine, life, copy) => self.copy(h, engine, life, *copy),
-            Mail::Fetch(op) => self.fetch(h, *op),
+            Mail::Fetch(op) => self.fetch_when_shared(h, *op),
             Mail::CancelFetch(op) => self.end_fetch(h, op),
             Mail::Disk(op) => self.disk_op(h, *op),
             Mail::DiskAnswer(event, bytes) => self.disk_answers(h, *event, bytes),
@@ -267,6 +277,7 @@ impl World {
             Timer::Lend(read) => self.end_lending(h, read),
             Timer::Unreached(id, number) => self.unreached(h, id, number),
             Timer::Unfetched(op) => self.fetch_lost(h, op),
+            Timer::Unanswered(node, number) => self.call_ends(h, node, number, None),
             Timer::EngineUp(engine, life) => self.engine_up(h, engine, life),
             Timer::Revive => self.open_disk(h),
             Timer::Report => self.report(h),
@@ -276,7 +287,7 @@ impl World {
     }
 
     /// Plans a machine's next deadline, unless an earlier look is planned.
-    fn arm(&mut self, h: usize, part: Part, deadline: Option<Time>) {
+    pub(crate) fn arm(&mut self, h: usize, part: Part, deadline: Option<Time>) {
         let Some(at) = deadline else { return };
         let now = self.now;
         let Some(live) = self.live(h) else { return };
@@ -324,7 +335,13 @@ impl World {
                 self.state_out(h, out);
             }
             Part::Engine(engine) => self.engine_tick(h, engine),
-            Part::Admission | Part::Fetcher | Part::Disk | Part::Tasks | Part::Records => {}
+            Part::Tables => self.tables_in(h, None),
+            Part::Admission
+            | Part::Bucket
+            | Part::Fetcher
+            | Part::Disk
+            | Part::Tasks
+            | Part::Records => {}
         }
     }
 
@@ -451,10 +468,17 @@ impl World {
             Delivery::Twin { .. } => self.twin_noticed(h),
             Delivery::JumpPast(counter) => self.jump_past(h, counter),
             Delivery::Engine(engine, op) => self.tell_engine(h, engine, mock::In::Op(op)),
+            Delivery::Fetch(op) if op.from == protocol::kv::BUCKET => {
+                self.mail_bucket(h, Mail::Get(Box::new(op)));
+            }
             Delivery::Fetch(op) => self.mail(h, Mail::Fetch(Box::new(op))),
             Delivery::CancelFetch(op) => self.mail(h, Mail::CancelFetch(op)),
             Delivery::Disk(op) => self.mail(h, Mail::Disk(Box::new(op))),
-            Delivery::Discard(..) | Delivery::Upload(_) | Delivery::Done(..) => {}
+            Delivery::Upload(upload) => self.mail_bucket(h, Mail::Put(upload)),
+            Delivery::Done(crate::tables::APPLIED, done) => {
+                self.mail(h, Mail::Tables(Box::new(tables::In::Stored(Ok(done.blocks)))));
+            }
+            Delivery::Discard(..) | Delivery::Done(..) => {}
             Delivery::Granted(grant) => self.mail(h, Mail::Granted(Box::new(grant))),
             Delivery::Refused(lease, refusal) => self.mail(h, Mail::Refused(lease, refusal)),
             Delivery::ReadGranted { read, blocks } => self.mail(h, Mail::ReadGranted(read, blocks)),

@@ -7,7 +7,7 @@ use protocol::block::StorageId;
 use protocol::disk::DiskEvent;
 use protocol::event::{Contact, MemberState, MemberView};
 use protocol::id::{Incarnation, NodeId};
-use protocol::kv::{Blocks, Done, Order};
+use protocol::kv::{Blocks, Call, Done, Order, Tombstone};
 use protocol::op::{FetchOp, Grant, LeaseId, OpId, ReadId, Readable};
 use protocol::prompt::Refusal;
 use protocol::trust::MemberCert;
@@ -20,6 +20,7 @@ pub(crate) type GossipMessage = Message<gossip::In, GossipConfig>;
 pub(crate) type RouterMessage = Message<router::In, Infallible>;
 pub(crate) type BlockMessage = Message<kvstore::In, BlockCall>;
 pub(crate) type RecordsMessage = Message<state::In, RecordsCall>;
+pub(crate) type TablesMessage = Message<tables::In, TablesCall>;
 
 pub(crate) enum FrontendMessage {
     /// Begin to accept connections.
@@ -94,6 +95,13 @@ pub(crate) enum RecordsCall {
     /// A read or a write: the input, given the number of its call.
     Record(Box<dyn FnOnce(u64) -> state::In + Send>, Reply<state::Answer>),
     Stats(Reply<(state::Stats, state::Counters)>),
+}
+
+pub(crate) enum TablesCall {
+    /// An input that ends with [`tables::Out::Done`], given the number of its call.
+    Wait(Box<dyn FnOnce(u64) -> tables::In + Send>, Reply<Result<u64, String>>),
+    Asked(NodeId, Call, Reply<protocol::kv::Reply>),
+    Receipts(u64, Reply<Vec<(Tombstone, Vec<NodeId>)>>),
 }
 
 /// What gossip has learnt about membership. The number of members bounds how many of these wait.

@@ -29,15 +29,15 @@ impl State {
         let (requests, local) = (&self.services.requests, &self.services.requests.local);
         let pool = op.blocks.first().and_then(|(key, _)| local.pools.get(key.storage));
         let bucket = local.bucket.clone().filter(|_| op.from == protocol::kv::BUCKET);
-        let (peers, purges, deadline) =
-            (self.peers.clone(), requests.purges.clone(), local.clock.instant(op.deadline));
+        let (peers, tables, deadline) =
+            (self.peers.clone(), requests.tables.clone(), local.clock.instant(op.deadline));
         self.fetches.start(op, move |op, progress| async move {
             let Some(pool) = pool else { return };
             if let Some(bucket) = bucket {
                 return bucket.fetch(&op, &pool, deadline, &progress).await;
             }
             // A peer that has missed a purge may still have its blocks.
-            if tokio::time::timeout_at(deadline.into(), purges.share(op.from)).await == Ok(Ok(())) {
+            if tokio::time::timeout_at(deadline.into(), tables.share(op.from)).await == Ok(Ok(())) {
                 let addresses = peers.members.roster.addresses(&op.from);
                 peers.transfer.fetch(op, &addresses, pool, deadline, progress).await;
             }

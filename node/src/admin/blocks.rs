@@ -1,5 +1,6 @@
 //! `/admin/v1/blocks`, `purges` and `retention`: the blocks of the whole cluster.
 
+use crate::actors::tables::TablesRef;
 use crate::admin::guard::{Answer, Problem};
 use crate::admin::types::{
     BlockList, BlockRow, CLASSES, Pending, Pinned, Receipt, Receipts, RetentionReport,
@@ -7,7 +8,7 @@ use crate::admin::types::{
 };
 use crate::blocks::bucket::Bucket;
 use crate::blocks::orders::Orders;
-use crate::blocks::purges::Purges;
+use crate::clock::Clock;
 use crate::cluster::peers::Answers;
 use crate::config::LiveConfig;
 use crate::events::{Event, Events};
@@ -25,7 +26,7 @@ use std::sync::Arc;
 
 pub(crate) struct BlockRoutes {
     pub(crate) orders: Orders,
-    pub(crate) purges: Arc<Purges>,
+    pub(crate) tables: TablesRef,
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) events: Events,
     pub(crate) config: LiveConfig,
@@ -194,10 +195,17 @@ async fn purge(State(parts): Parts, uri: Uri, Json(which): Json<Which>) -> Answe
         return Err("name the blocks in the body only, not in a query".into());
     }
     let failed = |why| Problem(StatusCode::INTERNAL_SERVER_ERROR, why);
-    let (tombstone, removed) = parts.purges.purge(parts.named(&which)?).await.map_err(failed)?;
+    let id = common::entropy().map(u128::from_le_bytes).map_err(|error| failed(error.line()))?;
+    let tombstone = Tombstone::sign(
+        &parts.orders.peers.members.keypair,
+        id,
+        parts.named(&which)?,
+        Clock::unix().0,
+    );
+    let removed = parts.tables.purge(tombstone.clone()).await.map_err(failed)?;
     parts.bucket.iter().for_each(|bucket| bucket.purged.notify_one());
     let receipt =
-        parts.receipt(&tombstone, &parts.purges.share_with_all().await, |_, answered| answered);
+        parts.receipt(&tombstone, &parts.tables.share_with_all().await, |_, answered| answered);
     let receipt = Receipt {
         blocks_here: Some(removed),
         guest_engines: Some(parts.guest_engines()),
@@ -209,14 +217,11 @@ async fn purge(State(parts): Parts, uri: Uri, Json(which): Json<Which>) -> Answe
 
 /// The receipts of the last thousand purges, as they stand now.
 async fn purges(State(parts): Parts) -> Json<Receipts> {
-    let answers = parts.purges.share_with_all().await;
-    let first = parts.purges.log.count().saturating_sub(1000);
-    let receipt = |(position, it): (usize, Tombstone)| {
-        parts.receipt(&it, &answers, |member, _| parts.purges.has_confirmed(member, position))
+    let answers = parts.tables.share_with_all().await;
+    let receipt = |(tombstone, confirmed): &(Tombstone, Vec<NodeId>)| {
+        parts.receipt(tombstone, &answers, |member, _| confirmed.contains(member))
     };
-    Json(Receipts {
-        purges: (first as usize..).zip(parts.purges.log.page(first)).map(receipt).collect(),
-    })
+    Json(Receipts { purges: parts.tables.receipts(1000).await.iter().map(receipt).collect() })
 }
 
 /// For each tenant with a `max_age` on some node: whether every copy of its blocks ends within that.

@@ -45,7 +45,7 @@ pub(crate) fn routes(parts: Parts) -> Routes {
     let guard = from_fn_with_state(Arc::new(guard), guard::guard);
     let blocks = BlockRoutes {
         orders: requests.orders.clone(),
-        purges: requests.purges.clone(),
+        tables: requests.tables.clone(),
         bucket: requests.local.bucket.clone(),
         events: requests.events.clone(),
         config: requests.config.clone(),

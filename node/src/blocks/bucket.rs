@@ -34,7 +34,7 @@ struct Cluster {
 
 impl bucket::Cluster for Cluster {
     fn purge_mark(&self, block: &DiskBlock, known: u64) -> u128 {
-        self.purges.mark(block, known)
+        self.purges.purges().mark(block, known)
     }
 
     /// Peers take no block from a producer that is gone, so this node signs those.

@@ -4,7 +4,7 @@ use crate::cluster::members::Members;
 use protocol::event::MemberState;
 use protocol::id::NodeId;
 use protocol::kv::{Call, Reply};
-use protocol::wire::handshake::VERSION;
+use protocol::wire::handshake::VERSION_6;
 use std::sync::Arc;
 use std::time::Duration;
 use transfer::Transfer;
@@ -29,7 +29,7 @@ impl Peers {
             None | Some((MemberState::Dead | MemberState::Left, _)) => {
                 Some("it is down or cut off")
             }
-            Some((_, Some(VERSION..))) => None,
+            Some((_, Some(VERSION_6..))) => None,
             Some((_, Some(_))) => Some("it runs an older release"),
             Some((_, None)) => Some("it is not connected yet"),
         }

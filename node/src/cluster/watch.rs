@@ -2,6 +2,7 @@
 
 use crate::actors::dispatch::Dispatcher;
 use crate::actors::messages::{MembershipEvent, TransferMessage};
+use crate::actors::tables::TablesRef;
 use crate::catalog::{Catalog, offers_differ};
 use crate::cluster::duplicate::Duplicates;
 use crate::cluster::members::Members;
@@ -23,6 +24,7 @@ pub(crate) struct Watch {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) records: Arc<Records>,
     pub(crate) dispatcher: Arc<Dispatcher>,
+    pub(crate) tables: TablesRef,
     pub(crate) network: mpsc::Sender<network::Command>,
     pub(crate) duplicates: Duplicates,
     pub(crate) jobs: Jobs,
@@ -62,6 +64,11 @@ impl Watch {
             && view.version.is_some_and(|v| v < members.level.load(Ordering::Relaxed));
         let (incarnation, state) = (view.incarnation, view.state);
         let other_models = offers_differ(members.views.read().get(&member), &view);
+        // The tables hear of a restart first, so that they do not confirm for the new process what the old one had.
+        let for_tables = tables::Member::from(&view);
+        if member != members.id && members.view_of(&member, |it| it.into()) != Some(for_tables) {
+            self.tables.member_changed(member, for_tables);
+        }
         let before =
             members.views.write().insert(member, view).map(|it| (it.incarnation, it.state));
         if other_models {

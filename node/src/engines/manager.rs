@@ -1,6 +1,6 @@
 //! Adds, restarts and removes engines. Each has a job that lasts from its loading to its end.
 
-use crate::blocks::purges::Purges;
+use crate::actors::tables::TablesRef;
 use crate::catalog::Own;
 use crate::clock::Clock;
 use crate::cluster::heartbeat::Reporter;
@@ -42,7 +42,7 @@ pub(crate) struct Manager {
     pub(crate) mail: Arc<Semaphore>,
     pub(crate) reporter: Arc<Reporter>,
     pub(crate) members: Arc<Members>,
-    pub(crate) purges: Arc<Purges>,
+    pub(crate) tables: TablesRef,
     pub(crate) events: Events,
     pub(crate) jobs: Jobs,
     pub(crate) clock: Clock,
@@ -175,7 +175,11 @@ impl Manager {
         };
         let started = self.tiers.lock().await.start(loaded, &self.order()).await?;
         kernels::release_free_memory();
-        self.purges.catch_up(!self.reporter.config.load().bucket.url.is_empty()).await;
+        // Blocks from before the start may have been purged meanwhile.
+        let has_bucket = !self.reporter.config.load().bucket.url.is_empty();
+        if has_bucket || self.reporter.block_manager.blocks().await[2] > 0 {
+            self.tables.catch_up().await;
+        }
         Ok(Some(started))
     }
 

@@ -189,23 +189,12 @@ impl Running {
         cached: u32,
         prefill: protocol::time::Span,
     ) -> impl Future<Output = u32> + use<> {
-        let (bucket, storage, prompt) = (
-            self.local.bucket.clone(),
-            &self.instance.engine.spec().storage,
-            &self.run.request().prompt,
-        );
-        let (size, id) = (storage.block_tokens as usize, storage.id());
-        let (first, usable) =
-            (cached as usize / size, prompt.tokens.len().saturating_sub(1) / size);
-        let names =
-            prompt.prefix.chunks_exact(size / protocol::hash::GRANULE).take(usable).skip(first);
-        let keys: Vec<_> = names
-            .map(|names| protocol::block::BlockKey { prefix: names[names.len() - 1], storage: id })
-            .collect();
+        let (bucket, storage) = (self.local.bucket.clone(), &self.instance.engine.spec().storage);
+        let (size, keys) = (storage.block_tokens, self.run.uncached_blocks(storage, cached));
         let bytes = keys.len() as u64 * storage.block_bytes;
         async move {
             let Some(bucket) = bucket else { return 0 };
-            ((first + bucket.probe(&keys, bytes, prefill).await) * size) as u32
+            (cached / size + bucket.probe(&keys, bytes, prefill).await as u32) * size
         }
     }
 

@@ -2,8 +2,8 @@
 //! its items on.
 
 use crate::actors::dispatch::Dispatcher;
+use crate::actors::tables::TablesRef;
 use crate::blocks::orders::Orders;
-use crate::blocks::purges::Purges;
 use crate::config::LiveConfig;
 use crate::events::{Event, Events};
 use crate::jobs::Jobs;
@@ -17,7 +17,7 @@ use protocol::hash::RoutingNamespace;
 use protocol::id::RequestId;
 use protocol::machine::Machine;
 use protocol::prompt::{Prompt, Refusal, StreamItem};
-use protocol::wire::handshake::VERSION;
+use protocol::wire::handshake::VERSION_6;
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use router::external::Outcome;
 use std::collections::VecDeque;
@@ -37,7 +37,7 @@ pub(crate) struct Requests {
     /// The policy, if it is written in Python.
     pub(crate) python: ArcSwapOption<policy::Policy>,
     pub(crate) transfer: Arc<Transfer>,
-    pub(crate) purges: Arc<Purges>,
+    pub(crate) tables: TablesRef,
     pub(crate) orders: Orders,
     pub(crate) usage: Arc<Accounting>,
     pub(crate) tally: Tally,
@@ -135,7 +135,7 @@ impl Requests {
         answers: &mpsc::Sender<ServeAnswer>,
     ) {
         tracing::debug!(request = ?request.prompt.id, "serving a forwarded request");
-        if version >= VERSION {
+        if version >= VERSION_6 {
             return match Running::start(&self.local, request, true) {
                 Ok(running) => running.forward(answers).await,
                 Err(answer) => drop(answers.send(answer).await),
@@ -178,7 +178,7 @@ impl Attempt {
             (requests.clone(), requests.local.members.roster.addresses(&target));
         Self::Connecting(Box::pin(async move {
             // It may have missed a purge. One that cannot be told stays pending, and serves.
-            let _ = requests.purges.share(target).await;
+            let _ = requests.tables.share(target).await;
             let answers = requests.transfer.serve(target, &addresses, request).await;
             let log = |error: &_| tracing::info!(peer = %target.short(), %error, "could not forward a request");
             answers.inspect_err(log).ok()

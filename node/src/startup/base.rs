@@ -16,6 +16,7 @@ use crate::events::Events;
 use crate::http::Listeners;
 use crate::jobs::Jobs;
 use common::CliError;
+use protocol::wire::handshake::VERSION;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -26,6 +27,7 @@ pub(super) struct Base {
     pub(super) events: Events,
     pub(super) peers: Peers,
     pub(super) purge_log: Arc<PurgeLog>,
+    pub(super) tables: tables::Tables,
     pub(super) bucket: Option<Arc<Bucket>>,
     pub(super) python: Option<Arc<policy::Policy>>,
     pub(super) listeners: Listeners,
@@ -39,7 +41,13 @@ impl Base {
         let (config, clock, jobs, events) =
             (&dir.config, Clock::start(), Jobs::default(), Events::new());
         let members = Arc::new(Members::load(dir, membership)?);
-        let purge_log = Arc::new(PurgeLog::load(dir.records.clone())?);
+        let (purge_log, stored) = PurgeLog::load(dir.records.clone())?;
+        let me = tables::Config {
+            keypair: dir.keypair.clone(),
+            incarnation: dir.incarnation,
+            version: VERSION,
+        };
+        let (purge_log, tables) = (Arc::new(purge_log), tables::Tables::new(me, stored));
         let bucket = Bucket::open(
             &config.bucket,
             members.clone(),
@@ -67,6 +75,7 @@ impl Base {
             events,
             peers,
             purge_log,
+            tables,
             bucket,
             python,
             listeners,

@@ -9,6 +9,7 @@ use crate::actors::messages::{FrontendMessage, Routes};
 use crate::actors::records::{self, Records, RecordsRef};
 use crate::actors::router_shard::{self, RouterShard};
 use crate::actors::supervisor::Supervisor;
+use crate::actors::tables::{self, Tables, TablesRef};
 use crate::actors::transfer_agent::fetches::Fetches;
 use crate::actors::transfer_agent::host::Services;
 use crate::actors::transfer_agent::{self, TransferAgent};
@@ -55,6 +56,7 @@ pub(super) struct Composed {
     pub(super) frontend: ActorRef<FrontendMessage>,
     pub(super) view: Arc<View>,
     pub(super) reporter: Arc<Reporter>,
+    pub(super) purges: Arc<Purges>,
     pub(super) removals: Arc<Removals>,
     pub(super) audit: Arc<Audit>,
 }
@@ -72,6 +74,7 @@ pub(super) async fn compose(
         events,
         peers,
         purge_log,
+        tables,
         bucket,
         python,
         listeners,
@@ -121,6 +124,11 @@ pub(super) async fn compose(
     let state =
         records::State::new(Driver::new(machines.records, clock), writer, dispatcher.clone());
     let records = supervisor.spawn("records actor", Records, state).await?;
+    let purges = Arc::new(Purges::new(purge_log, block_manager.clone(), events.clone()));
+    let state = tables::State::new(Driver::new(tables, clock), peers.clone(), purges.clone());
+    let (current, actor) =
+        (state.current.clone(), supervisor.spawn("tables actor", Tables, state).await?);
+    let tables = TablesRef { actor, current, members: members.clone() };
 
     // The path of a request.
     let local = Arc::new(Local {
@@ -140,12 +148,7 @@ pub(super) async fn compose(
         config: live.clone(),
         python: python.into(),
         transfer: peers.transfer.clone(),
-        purges: Arc::new(Purges::new(
-            purge_log,
-            peers.clone(),
-            block_manager.clone(),
-            events.clone(),
-        )),
+        tables: tables.clone(),
         orders: Orders { peers: peers.clone(), block_manager: block_manager.clone() },
         usage: Arc::new(Accounting { ledger, records: dir.records.clone(), peers: peers.clone() }),
         tally: Default::default(),
@@ -200,7 +203,7 @@ pub(super) async fn compose(
         gossip,
         records: records.clone(),
     });
-    let manager = engine_manager(&requests, &reporter);
+    let manager = engine_manager(&requests, &reporter, &purges);
     manager.balance().await;
     reporter.report().await;
     manager.apply();
@@ -208,12 +211,13 @@ pub(super) async fn compose(
 
     let removals = Arc::new(Removals::new(block_manager, events));
     let view = Arc::new(View { requests: requests.clone(), records: RecordsRef::new(records) });
-    let node = Composed { supervisor, frontend, view, reporter, removals, audit };
+    let node = Composed { supervisor, frontend, view, reporter, purges, removals, audit };
     let watch = Watch {
         members: members.clone(),
         catalog: catalog.clone(),
         records: dir.records.clone(),
         dispatcher: dispatcher.clone(),
+        tables,
         network,
         duplicates: duplicates.clone(),
         jobs: jobs.clone(),
@@ -244,8 +248,12 @@ pub(super) async fn compose(
     Ok((node, routes(parts)))
 }
 
-fn engine_manager(requests: &Requests, reporter: &Arc<Reporter>) -> Arc<Manager> {
-    let Requests { local, purges, events, jobs, .. } = requests;
+fn engine_manager(
+    requests: &Requests,
+    reporter: &Arc<Reporter>,
+    purges: &Arc<Purges>,
+) -> Arc<Manager> {
+    let Requests { local, tables, events, jobs, .. } = requests;
     let (members, clock) = (&local.members, local.clock);
     Arc::new(Manager {
         lineup: Default::default(),
@@ -253,7 +261,7 @@ fn engine_manager(requests: &Requests, reporter: &Arc<Reporter>) -> Arc<Manager>
         mail: Arc::new(Semaphore::new(EVENTS_MAX)),
         reporter: reporter.clone(),
         members: members.clone(),
-        purges: purges.clone(),
+        tables: tables.clone(),
         events: events.clone(),
         jobs: jobs.clone(),
         clock,
@@ -269,7 +277,7 @@ impl Composed {
         advertised: Vec<SocketAddr>,
         peer: Option<String>,
     ) {
-        let Requests { local, purges, usage, dispatcher, jobs, .. } = &*self.view.requests;
+        let Requests { local, usage, dispatcher, jobs, .. } = &*self.view.requests;
         let search = Arc::new(Search {
             members: peers.members.clone(),
             transfer: peers.transfer.clone(),
@@ -284,8 +292,7 @@ impl Composed {
         jobs.keep_running("heartbeat", &self.reporter, Reporter::run);
         jobs.keep_running("reconnect", &search, Search::run);
         jobs.keep_running("model-cards", &learner, Learner::run);
-        jobs.keep_running("purge-spread", purges, Purges::spread);
-        jobs.keep_running("purge-settle", purges, Purges::settle);
+        jobs.keep_running("purge-settle", &self.purges, Purges::settle);
         jobs.keep_running("removals", &self.removals, Removals::run);
         jobs.keep_running("usage", usage, Accounting::keep);
         local

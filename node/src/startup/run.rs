@@ -111,7 +111,7 @@ async fn follow_signals(mut term: Signal, mut int: Signal, frontend: ActorRef<Fr
 }
 
 async fn stop(node: Composed) -> Result<(), CliError> {
-    let Requests { jobs, usage, transfer, purges, events, local, .. } = &*node.view.requests;
+    let Requests { jobs, usage, transfer, events, local, .. } = &*node.view.requests;
     let late = jobs.finish(STOP_WITHIN).await;
     if !late.is_empty() {
         tracing::warn!("stopping although these still run: {}", late.join(", "));
@@ -119,7 +119,7 @@ async fn stop(node: Composed) -> Result<(), CliError> {
     usage.hand_over().await;
     transfer.close().await;
     if local.block_manager.flush().await {
-        purges.note_applied(purges.log.count()).await;
+        node.purges.note_applied(node.purges.log.count()).await;
     }
     node.removals.report().await;
     events.publish(Event::Stop);

@@ -133,7 +133,7 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
         let answer = async move {
             match alpn {
                 Alpn::Blocks => blocks::answer(&inner, peer, version, &mut stream).await,
-                Alpn::Kv => crate::calls::answer(&inner, &mut stream).await,
+                Alpn::Kv => crate::calls::answer(&inner, peer, &mut stream).await,
                 Alpn::Blobs => blobs::answer(&inner, peer, &mut stream).await,
                 _ => serve::answer(&inner, peer, version, &mut stream).await,
             }

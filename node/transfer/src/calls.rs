@@ -14,10 +14,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Answers one call of a member. The call is carried out even if the member goes away.
-pub(crate) async fn answer(inner: &Arc<Inner>, Stream { send, recv }: &mut Stream) {
+pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, Stream { send, recv }: &mut Stream) {
     let within = inner.limits.first_frame;
     let Some(call) = asked::request::<Call>(send, recv, FRAME_MAX, within).await else { return };
-    let reply = inner.host.call(call).await;
+    let reply = inner.host.call(peer, call).await;
     match tokio::time::timeout(inner.limits.idle, frame::write(send, &reply)).await {
         Ok(Ok(())) => send.finish().await,
         _ => send.reset(STREAM_FAILED),

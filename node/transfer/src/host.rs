@@ -52,7 +52,7 @@ pub trait Host: Send + Sync + 'static {
     ) -> BoxFuture<'_, Vec<Option<ReadBlock>>>;
 
     /// A member calls.
-    fn call(&self, _call: Call) -> BoxFuture<'_, Reply> {
+    fn call(&self, _from: NodeId, _call: Call) -> BoxFuture<'_, Reply> {
         Box::pin(std::future::ready(Reply::Failed("this node takes no calls".into())))
     }
 

@@ -6,8 +6,10 @@ use crate::trust::MemberCert;
 use serde::{Deserialize, Serialize};
 
 /// Newest version of the member protocols that this build speaks.
-pub const VERSION: u16 = 6;
-/// Oldest version that it still speaks: that of the last release.
+pub const VERSION: u16 = 7;
+/// The version of release 833b202, which added streams that move, controls, profiles and calls.
+pub const VERSION_6: u16 = 6;
+/// Oldest version that it still speaks: that of release 7366b15.
 pub const VERSION_MIN: u16 = 5;
 
 /// What a member says first.

@@ -5,6 +5,7 @@ use crate::values::{ann, bob, key};
 use protocol::block::{BlockClass, Claim, Tier};
 use protocol::id::{RequestId, SessionId, TenantId};
 use protocol::kv::{Blocks, Call, Done, Order, Reply, Row, Stop, Tombstone, UsageKey};
+use protocol::tables::{Change, Entry, Exchange};
 use protocol::time::Span;
 
 fn tenant() -> TenantId {
@@ -62,18 +63,26 @@ pub(crate) fn cases() -> Vec<Case> {
         ("cancel", Order::Cancel(8)),
         ("list", Order::List(Some(all()))),
     ];
+    let change = Change::Purge(tombstone.clone());
+    let signer = protocol::sign::Keypair::from_seed(&[5; 32]);
+    let body = protocol::wire::encode(&change).unwrap();
+    let entry = Entry::sign(&signer, protocol::id::Incarnation { counter: 3, nonce: 4 }, 2, body);
+    let exchange = Exchange { heads: [(entry.author, 2)].into(), entries: vec![entry.clone()] };
     let calls = vec![
         ("order", Call::Order(Order::List(None))),
         ("purges", Call::Purges(vec![tombstone.clone()], 2)),
         ("usage", Call::Usage(usage.clone(), Some((day, 20_801)))),
+        ("tables", Call::Tables(exchange.clone())),
     ];
     let replies = vec![
         ("done", Reply::Done(Done { blocks: 4, refused: 1, rows: vec![row] })),
         ("purges", Reply::Purges(vec![tombstone.clone()])),
         ("usage", Reply::Usage(usage)),
         ("failed", Reply::Failed("why".into())),
+        ("tables", Reply::Tables(exchange)),
     ];
-    let mut cases = vec![value("kv-tombstone", tombstone)];
+    let mut cases = vec![value("kv-tombstone", tombstone), value("table-entry", entry)];
+    cases.extend(numbered("table-change", vec![("purge", change)]));
     cases.extend(numbered("kv-blocks", blocks));
     cases.extend(numbered("kv-stop", stops));
     cases.extend(numbered("kv-order", orders));

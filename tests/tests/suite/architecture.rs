@@ -14,7 +14,7 @@ fn table() -> BTreeMap<&'static str, Vec<&'static str>> {
     let all = vec![
         "protocol", "kernels", "model", "kvstore", "gossip", "router", "state", "wiring", "tiers",
         "transfer", "engine", "frontend", "load", "batch", "sim", "common", "policy", "lab",
-        "audit", "bucket",
+        "audit", "bucket", "tables",
     ];
     BTreeMap::from([
         ("protocol", vec![]),
@@ -24,11 +24,15 @@ fn table() -> BTreeMap<&'static str, Vec<&'static str>> {
         ("gossip", vec!["protocol"]),
         ("router", vec!["protocol", "kernels"]),
         ("state", vec!["protocol"]),
+        ("tables", vec!["protocol"]),
         ("batch", vec!["protocol"]),
         ("wiring", vec!["protocol", "kvstore", "gossip", "router", "state", "batch"]),
         (
             "sim",
-            vec!["protocol", "kvstore", "gossip", "router", "state", "wiring", "batch", "tiers"],
+            vec![
+                "protocol", "kvstore", "gossip", "router", "state", "tables", "wiring", "batch",
+                "tiers",
+            ],
         ),
         ("tiers", vec!["protocol", "kernels"]),
         ("transfer", vec!["protocol", "kernels"]),
@@ -60,8 +64,8 @@ const IMPURE: [&str; 11] = [
     "tracing",
     "rustix",
 ];
-const PURE: [&str; 8] =
-    ["protocol", "kvstore", "gossip", "router", "state", "wiring", "batch", "sim"];
+const PURE: [&str; 9] =
+    ["protocol", "kvstore", "gossip", "router", "state", "tables", "wiring", "batch", "sim"];
 
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))

@@ -3,13 +3,14 @@
 use crate::world::World;
 use gossip::Out;
 use protocol::time::Span;
+use protocol::wire::handshake::{VERSION, VERSION_MIN};
 
 const AFTER: Span = Span::secs(30);
 
-/// Three nodes of the last release. Those that start from now on are of this one.
+/// Three nodes of the oldest release that this one talks to. Those that start from now on are of this one.
 fn old_site() -> World {
     let mut world = World::new(1);
-    world.tune = |config| config.version = 5;
+    world.tune = |config| config.version = VERSION_MIN;
     let nodes = [world.add(), world.add(), world.add()];
     nodes.into_iter().for_each(|n| world.introduce_all(n));
     world.run_until(Span::secs(5), World::all_alive);
@@ -23,7 +24,11 @@ fn upgrade(world: &mut World, n: usize) {
 }
 
 fn risen(world: &World) -> Vec<bool> {
-    world.nodes.iter().map(|node| node.said.iter().any(|(_, out)| *out == Out::Level(6))).collect()
+    world
+        .nodes
+        .iter()
+        .map(|node| node.said.iter().any(|(_, out)| *out == Out::Level(VERSION)))
+        .collect()
 }
 
 #[test]
@@ -35,7 +40,7 @@ fn it_rises_a_while_after_the_last_upgrade_and_newcomers_adopt_it() {
     let agreed = |n: usize| {
         world.nodes[0].gossip.members().find(|view| view.node == world.nodes[n].id).unwrap().version
     };
-    assert_eq!([agreed(1), agreed(2)], [Some(6), Some(5)]);
+    assert_eq!([agreed(1), agreed(2)], [Some(VERSION), Some(VERSION_MIN)]);
     upgrade(&mut world, 2);
     world.run(Span::secs(29));
     assert_eq!(risen(&world), [false; 3]);

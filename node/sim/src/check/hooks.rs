@@ -12,7 +12,7 @@ use protocol::id::{EngineId, NodeId, RequestId};
 use protocol::op::{EngineEvent, EngineOp, LeaseId};
 use protocol::prompt::{Prompt, Refusal, Started, StreamItem};
 use protocol::time::{Span, Time};
-use protocol::wire::handshake::VERSION;
+use protocol::wire::handshake::VERSION_6;
 use protocol::wire::serve::ServeRequest;
 use router::admission;
 use std::collections::BTreeMap;
@@ -92,6 +92,7 @@ impl Watch {
         self.slots.host_gone(host);
         self.writes.host_gone(host);
         self.pins.host_gone(host);
+        self.purges.host_gone(host);
         self.queue.host_gone(host);
         self.pending.retain(|(h, _), _| *h != host);
     }
@@ -139,14 +140,14 @@ impl Watch {
             In::Fetched { op, index, result } => {
                 self.writes.end(host, *op, *index);
                 if matches!(result, protocol::op::Fetched::Corrupt) {
-                    self.pins.corrupt(host);
+                    self.pins.excuse(host);
                 }
             }
             In::FetchEnded { op } => self.writes.end_all(host, *op),
             In::Disk(_, DiskEvent::Read { op, result }) => {
                 self.writes.end_all(host, *op);
                 if matches!(result, DiskRead::Corrupt) {
-                    self.pins.corrupt(host);
+                    self.pins.excuse(host);
                 }
             }
             _ => {}
@@ -196,11 +197,13 @@ impl World {
         self.watch.at(self.now);
         let block = (self.scenario.cluster.block_tokens as usize / GRANULE).max(1);
         self.watch.store_in(h, input, block);
+        self.watch_purges_in(h, input);
     }
 
     pub(crate) fn watch_store_out(&mut self, h: usize, output: &Out) {
         self.watch.at(self.now);
         self.watch.store_out(h, output);
+        self.watch_purges_out(h, output);
         if let Out::Event(event) = output
             && let Err(text) = self.watch.pins.event(h, self.now, event)
             && self.has_spare(h, event)
@@ -346,7 +349,7 @@ impl World {
     /// would see.
     pub(crate) fn watch_placed(&mut self, h: usize, request: &ServeRequest, version: u16) {
         let ServeRequest { prompt, placed, resumed, .. } = request;
-        if *resumed > 0 && version < VERSION {
+        if *resumed > 0 && version < VERSION_6 {
             self.watch.answers.continued_on_older(&prompt.id);
         }
         self.watch.figures.placed += 1;

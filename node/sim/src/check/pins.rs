@@ -90,8 +90,8 @@ impl Pins {
         Ok(())
     }
 
-    /// A corrupt copy was found: the block may go.
-    pub(super) fn corrupt(&mut self, host: usize) {
+    /// A corrupt copy was found, or a purge was applied: pinned blocks may go.
+    pub(super) fn excuse(&mut self, host: usize) {
         self.hosts.entry(host).or_default().over = true;
     }
 

@@ -29,7 +29,7 @@ impl World {
         }
         let up = self.up();
         let unrest = up.iter().find_map(|h| self.busy(*h)).or_else(|| self.disagreement(&up));
-        unrest.or_else(|| self.records_unrest())
+        unrest.or_else(|| self.records_unrest()).or_else(|| self.tables_unrest())
     }
 
     /// What a node has not let go of.
@@ -52,6 +52,7 @@ impl World {
             (stats.leases, "leases"),
             (stats.operations, "operations"),
             (stats.reads, "reads"),
+            (stats.uploads, "uploads"),
             (watched, "leases tracked by the checker"),
         ];
         if let Some((count, what)) = counts.into_iter().find(|(count, _)| *count > 0) {
@@ -157,6 +158,7 @@ impl World {
             };
             let verdict = accounts::slots(&live.store.stats(), sizes);
             self.watch.judge("slots", h, verdict);
+            self.check_purged(h);
         }
     }
 }

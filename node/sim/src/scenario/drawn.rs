@@ -20,6 +20,7 @@ impl Scenario {
         drawn.draw_node_faults(&mut dice);
         drawn.draw_places(&mut dice);
         drawn.draw_model(&mut Dice::new(seed, "model"));
+        drawn.draw_purges(&mut Dice::new(seed, "purges"));
         if Dice::new(seed, "slow node").share(0.1) {
             drawn.faults.slow_from_s = drawn.seconds.div_ceil(2);
         }
@@ -40,8 +41,17 @@ impl Scenario {
         }
     }
 
+    fn draw_purges(&mut self, dice: &mut Dice) {
+        self.cluster.bucket = dice.share(0.3);
+        self.faults.older_wire = dice.pick(&[5, 6]).unwrap_or(0);
+        // A twin answers under another's name, and what it confirms says nothing of that one.
+        if self.faults.twins_per_minute == 0.0 && dice.share(0.5) {
+            self.faults.purges_per_minute = 90.0 * dice.unit();
+        }
+    }
+
     fn draw_places(&mut self, dice: &mut Dice) {
-        // The last release passes no events between sites.
+        // Release 7366b15 passes no events between sites.
         if self.faults.older_nodes == 0 && dice.share(0.2) {
             self.network.sites = 2;
         }

@@ -1,6 +1,7 @@
 //! What goes wrong, and how often.
 
 use super::{ScenarioError, within};
+use protocol::wire::handshake::{VERSION, VERSION_MIN};
 use serde::{Deserialize, Serialize};
 
 /// Faults. All are off by default. Shares are of 1; rates are per minute for the whole cluster,
@@ -77,12 +78,16 @@ pub struct Faults {
     /// Nodes whose handshake names a newer protocol version than the others speak, with the present
     /// one as the oldest (0).
     pub newer_nodes: u32,
-    /// Nodes that begin with the last release (0).
+    /// Nodes that begin with an older release (0).
     pub older_nodes: u32,
-    /// Nodes that are restarted with this release, if they had the last one (0).
+    /// That release's wire version (0: the oldest that is spoken).
+    pub older_wire: u16,
+    /// Nodes that are restarted with this release, if they had the older one (0).
     pub upgrades_per_minute: f64,
-    /// Nodes that are restarted with the last release, until the level has risen (0).
+    /// Nodes that are restarted with the older release, until the level has risen (0).
     pub downgrades_per_minute: f64,
+    /// Purges of all blocks, each ordered at one node; not together with twins (0).
+    pub purges_per_minute: f64,
 }
 
 /// A kind of fault: its name, and how to turn it off.
@@ -94,6 +99,10 @@ impl Faults {
         self.disk_misdirected == 0.0
             && self.disk_lost_writes == 0.0
             && self.disk_flips_per_minute == 0.0
+    }
+
+    pub(crate) fn older_wire(&self) -> u16 {
+        self.older_wire.max(VERSION_MIN)
     }
 
     /// Whether DRAM keeps what was written to it.
@@ -135,6 +144,7 @@ impl Faults {
             ("slow_node", |f| f.slow_from_s = 0),
             ("older_nodes", |f| f.older_nodes = 0),
             ("upgrades", |f| f.upgrades_per_minute = 0.0),
+            ("purges", |f| f.purges_per_minute = 0.0),
             ("downgrades", |f| f.downgrades_per_minute = 0.0),
         ]
     }
@@ -143,6 +153,16 @@ impl Faults {
         within("faults.liars", self.liars, 0, nodes, "at most the number of nodes")?;
         within("faults.newer_nodes", self.newer_nodes, 0, nodes, "at most the number of nodes")?;
         within("faults.older_nodes", self.older_nodes, 0, nodes, "at most the number of nodes")?;
+        within("faults.older_wire", self.older_wire, 0, VERSION - 1, "an older wire version")?;
+        if self.twins_per_minute > 0.0 {
+            within(
+                "faults.purges_per_minute",
+                self.purges_per_minute,
+                0.0,
+                0.0,
+                "0 where there are twins",
+            )?;
+        }
         within("faults.cut_max_s", self.cut_max_s, 0, 3600, "0 to 3600")?;
         within("faults.freeze_max_ms", self.freeze_max_ms, 0, 60_000, "0 to 60000")?;
         within("faults.late_writes_ms", self.late_writes_ms, 0, 60_000, "0 to 60000")?;
@@ -175,6 +195,7 @@ impl Faults {
             ("faults.rollbacks_per_minute", self.rollbacks_per_minute),
             ("faults.upgrades_per_minute", self.upgrades_per_minute),
             ("faults.downgrades_per_minute", self.downgrades_per_minute),
+            ("faults.purges_per_minute", self.purges_per_minute),
             ("faults.forgeries_per_minute", self.forgeries_per_minute),
             ("faults.disk_flips_per_minute", self.disk_flips_per_minute),
             ("faults.dram_flips_per_minute", self.dram_flips_per_minute),

@@ -114,7 +114,7 @@ fn a_cluster_serves_through_an_upgrade_and_a_rollback() {
         (figures["nodes_older"] as u32, figures["level_least"] as u32)
     };
     let mut scenario = Scenario::parse(include_str!("../../scenarios/upgrade.toml")).unwrap();
-    assert_eq!(outcome(&scenario), (0, 6));
+    assert_eq!(outcome(&scenario), (0, 7));
     (scenario.faults.older_nodes, scenario.faults.upgrades_per_minute) = (1, 0.0);
     assert_eq!(outcome(&scenario), (1, 5), "one old node holds the level");
     scenario.faults.downgrades_per_minute = 60.0;

@@ -65,6 +65,10 @@ plants! {
     attempt_left_open: AttemptLeftOpen;
     ignore_version: IgnoreVersion;
     ban_early: BanEarly;
+    skip_purge: SkipPurge;
+    skip_share: SkipShare;
+    ignore_marks: IgnoreMarks;
+    ack_batch: AckBatch;
 }
 
 /// Without a bug the same scenarios are fine: a checker that always fails proves nothing.

@@ -122,17 +122,15 @@ impl transfer::Host for Host {
         })
     }
 
-    fn call(&self, call: Call) -> BoxFuture<'_, Reply> {
+    fn call(&self, from: NodeId, call: Call) -> BoxFuture<'_, Reply> {
         Box::pin(async move {
             let Some(services) = self.services() else {
                 return Reply::Failed("it is starting".into());
             };
-            let Requests { local, orders, purges, usage, .. } = &*services.requests;
+            let Requests { local, orders, tables, usage, .. } = &*services.requests;
             let reply = match call {
                 Call::Order(order) => orders.to(local.members.id, order).await.map(Reply::Done),
-                Call::Purges(theirs, from) => {
-                    purges.apply(theirs).await.map(|_| Reply::Purges(purges.log.page(from)))
-                }
+                Call::Purges(..) | Call::Tables(_) => Ok(tables.answer(from, call).await),
                 Call::Usage(theirs, wanted) => {
                     usage.ledger.merge(theirs);
                     let rows = wanted.map(|(after, last)| usage.ledger.page(&after, last));

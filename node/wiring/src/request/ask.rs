@@ -17,7 +17,7 @@ use protocol::prompt::{
     Cause, Finish, FinishReason, Prompt, PromptSources, Refusal, Resumed, StreamItem,
 };
 use protocol::time::{Span, Time};
-use protocol::wire::handshake::VERSION;
+use protocol::wire::handshake::VERSION_6;
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use router::{Answering, InFlight, Placement};
 use std::sync::Arc;
@@ -236,8 +236,8 @@ impl Ask {
         }
         if self.sources.is_some() {
             // An older node takes the answer so far for a part of the prompt.
-            let matters = prompt.constraint.is_some() || prompt.controls.version() == VERSION;
-            let older = loads.older_than(VERSION);
+            let matters = prompt.constraint.is_some() || prompt.controls.version() == VERSION_6;
+            let older = loads.older_than(VERSION_6);
             if matters { avoid.extend(older) } else { fallbacks.extend(older) }
         }
         let seed = seed.wrapping_add(self.context.number());

@@ -3,6 +3,7 @@
 
 use super::crashes::{ALONE_AFTER, REMEMBERED};
 use super::{Context, ask, count};
+use protocol::block::{BlockKey, StorageNamespace};
 use protocol::event::{EngineLoad, Holder, INDEX_GRANULE, MemberState};
 use protocol::hash::RoutingKey;
 use protocol::id::{EngineId, RequestId};
@@ -224,6 +225,19 @@ impl Run {
             out.push(Out::Store(kvstore::In::Pull(Box::new(prepare))));
         }
         self.state = State::Awaiting(now + LOOK_EVERY, has.max(asked));
+    }
+
+    /// The blocks to ask the object store for, if so many tokens are `cached`.
+    pub fn uncached_blocks(&self, storage: &StorageNamespace, cached: u32) -> Vec<BlockKey> {
+        let (prompt, size, id) =
+            (&self.request.prompt, storage.block_tokens as usize, storage.id());
+        let usable = prompt.tokens.len().saturating_sub(1) / size;
+        let names = prompt
+            .prefix
+            .chunks_exact(size / protocol::hash::GRANULE)
+            .take(usable)
+            .skip(cached as usize / size);
+        names.filter_map(|names| Some(BlockKey { prefix: *names.last()?, storage: id })).collect()
     }
 
     /// The tokens that the plan finds in the cluster, and the time for computing the others.

@@ -336,7 +336,7 @@ fn a_constrained_answer_never_goes_on_on_an_older_node() {
         entry.item(started(PROMPT_TOKENS));
         entry.item(StreamItem::Tokens(vec![Token(7)]));
         entry.member(node(1), |view| view.state = MemberState::Dead);
-        entry.member(node(2), |view| view.version = Some(VERSION - 1));
+        entry.member(node(2), |view| view.version = Some(5));
         entry.give(ask::In::Lost);
         assert_eq!(entry.target(), (!constrained).then_some(node(2)));
     }

@@ -1,0 +1,65 @@
+//! Inputs and outputs of [`crate::Tables`].
+
+use protocol::event::{MemberState, MemberView};
+use protocol::id::{Incarnation, NodeId};
+use protocol::kv::{Call, Reply, Tombstone};
+use protocol::tables::Entry;
+
+/// What the tables need to know of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Member {
+    /// A new one may have come back with less.
+    pub incarnation: Incarnation,
+    /// The agreed wire version, once it is connected.
+    pub version: Option<u16>,
+    /// Neither dead nor gone.
+    pub is_up: bool,
+}
+
+impl From<&MemberView> for Member {
+    fn from(view: &MemberView) -> Self {
+        let is_up = !matches!(view.state, MemberState::Dead | MemberState::Left);
+        Self { incarnation: view.incarnation, version: view.version, is_up }
+    }
+}
+
+/// What a node holds on disk, or is to add.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Batch {
+    /// Each author's in order.
+    pub entries: Vec<Entry>,
+    /// The purges among them, and those from peers of wire version 6, in the order in which they came.
+    pub tombstones: Vec<Tombstone>,
+}
+
+/// The numbers are the callers' own.
+#[derive(Debug)]
+pub enum In {
+    /// Another member has changed.
+    Member(NodeId, Member),
+    /// A purge is ordered here. [`Out::Done`] follows when it is applied here.
+    Purge(u64, Tombstone),
+    /// [`Out::Done`] follows when this member has applied all that is known here, or cannot be told.
+    Share(u64, NodeId),
+    /// [`Out::Done`] follows when this node has learned what one member knows, or has waited long enough.
+    CatchUp(u64),
+    /// A member calls; answered by [`Out::Reply`].
+    Asked(u64, NodeId, Call),
+    /// What came of an [`Out::Call`].
+    Answered(NodeId, Result<Reply, String>),
+    /// What came of an [`Out::Store`]: the number of blocks that its purges removed.
+    Stored(Result<u64, String>),
+}
+
+/// What the machine wants done.
+#[derive(PartialEq, Eq, Debug)]
+pub enum Out {
+    /// Call a member, within a time limit. There is one call to each at a time.
+    Call(NodeId, Call),
+    /// The answer to [`In::Asked`].
+    Reply(u64, Reply),
+    /// Write all or nothing, then apply the purges. There is one batch at a time.
+    Store(Batch),
+    /// With the number of removed blocks for a purge, and 0 otherwise.
+    Done(u64, Result<u64, String>),
+}

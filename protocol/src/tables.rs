@@ -1,0 +1,80 @@
+//! Entries of the tables that every node holds, and how nodes exchange them. Since wire version 7.
+
+use crate::id::{Incarnation, NodeId};
+use crate::kv::Tombstone;
+use crate::sign::{Keypair, Signature};
+use crate::wire;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Longest body of an entry.
+pub const BODY_MAX: usize = 16 << 10;
+
+/// One run of a node. Each numbers its entries anew, so a folder restored from a backup reuses no number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub struct Author {
+    /// Its key signs the entries.
+    pub node: NodeId,
+    /// Which run.
+    pub incarnation: Incarnation,
+}
+
+/// How many entries of each author a node has stored and applied.
+pub type Heads = BTreeMap<Author, u64>;
+
+/// A change of one table.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Change {
+    /// The table of purges only grows.
+    Purge(Tombstone),
+}
+
+/// A signed change.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Entry {
+    /// Who wrote it.
+    pub author: Author,
+    /// From 1, without gaps.
+    pub number: u64,
+    /// An encoded [`Change`]. A node stores and passes on those of tables that it does not know.
+    pub body: Vec<u8>,
+    /// The author's, over the fields above.
+    pub signature: Signature,
+}
+
+impl Entry {
+    fn signed_bytes(author: Author, number: u64, body: &[u8]) -> Vec<u8> {
+        let fields = wire::encode(&(author, number, body)).unwrap_or_default();
+        [b"dynamo-node table entry 1".as_slice(), &fields].concat()
+    }
+
+    /// A new one.
+    pub fn sign(signer: &Keypair, incarnation: Incarnation, number: u64, body: Vec<u8>) -> Self {
+        let author = Author { node: signer.node(), incarnation };
+        let signature = signer.sign(&Self::signed_bytes(author, number, &body));
+        Self { author, number, body, signature }
+    }
+
+    /// Whether it is within the limit, and as its author signed it.
+    pub fn is_genuine(&self) -> bool {
+        self.body.len() <= BODY_MAX
+            && self.signature.verify(
+                &self.author.node,
+                &Self::signed_bytes(self.author, self.number, &self.body),
+            )
+    }
+
+    /// `None` if it is of a later release.
+    pub fn change(&self) -> Option<Change> {
+        wire::decode(&self.body).ok()
+    }
+}
+
+/// What each side of a call tells the other.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Exchange {
+    /// What the sender has.
+    pub heads: Heads,
+    /// The next of those that the receiver is known to lack.
+    pub entries: Vec<Entry>,
+}
