@@ -16,6 +16,11 @@ pub(crate) struct Speed {
     pub(crate) decode_ms: f64,
 }
 
+/// A reported figure, or `default` if it is not a measurement.
+fn or(value: f32, default: f64) -> f64 {
+    if value.is_finite() && value > 0.0 { f64::from(value) } else { default }
+}
+
 impl Speed {
     /// What an unmeasured engine is taken for: the best that any of `reports` measured, else the
     /// defaults.
@@ -23,34 +28,32 @@ impl Speed {
         reports: impl Iterator<Item = &'a EngineReport>,
         params: &Params,
     ) -> Self {
-        let (mut prefill, mut decode) = (0f32, f32::INFINITY);
+        let (mut prefill, mut attention_ns, mut decode) = (0f32, 0f32, f32::INFINITY);
         for load in reports.map(|report| report.load) {
-            if load.prefill_rate.is_finite() {
-                prefill = prefill.max(load.prefill_rate);
+            if load.prefill_rate.is_finite() && load.prefill_rate > prefill {
+                (prefill, attention_ns) = (load.prefill_rate, load.attention_ns);
             }
             if load.decode_ms > 0.0 {
                 decode = decode.min(load.decode_ms);
             }
         }
         Self {
-            prefill: if prefill > 0.0 { f64::from(prefill) } else { params.prefill_tokens_s },
-            attention_ns: 0.0,
-            decode_ms: if decode.is_finite() { f64::from(decode) } else { params.decode_ms },
+            prefill: or(prefill, params.prefill_tokens_s),
+            attention_ns: or(attention_ns, 0.0),
+            decode_ms: or(decode, params.decode_ms),
         }
     }
 
     /// The speed of an engine.
     pub(crate) fn of(report: &EngineReport, unmeasured: Self, params: &Params) -> Self {
         let load = report.load;
-        let or = |value: f32, default: f64| {
-            if value.is_finite() && value > 0.0 { f64::from(value) } else { default }
-        };
         let decode_ms = or(load.decode_ms, unmeasured.decode_ms);
         match params.assume_prefill_tokens_s {
             Some(prefill) => Self { prefill: prefill.max(1e-3), attention_ns: 0.0, decode_ms },
+            None if or(load.prefill_rate, 0.0) == 0.0 => Self { decode_ms, ..unmeasured },
             None => Self {
-                prefill: or(load.prefill_rate, unmeasured.prefill),
-                attention_ns: or(load.attention_ns, unmeasured.attention_ns),
+                prefill: f64::from(load.prefill_rate),
+                attention_ns: or(load.attention_ns, 0.0),
                 decode_ms,
             },
         }

@@ -38,6 +38,21 @@ fn equal_cold_prompts_meet_on_one_node_unless_their_answers_are_long() {
 }
 
 #[test]
+fn equal_cold_prompts_meet_although_an_entry_node_lacks_the_speed_of_one_engine() {
+    let chosen = |unmeasured| {
+        let mut world = World::new(4, Params::default());
+        for n in 0..4 {
+            world.load(n, |load| match Some(n) == unmeasured {
+                true => (load.prefill_rate, load.decode_ms) = (0.0, 0.0),
+                false => load.attention_ns = 20.0,
+            });
+        }
+        world.kv(&prompt(1, 0, 4_000), 4_005, 0).0
+    };
+    assert_eq!([0, 1, 2, 3].map(|n| chosen(Some(n))), [chosen(None); 4]);
+}
+
+#[test]
 fn a_burst_beyond_one_pool_spreads_by_capacity() {
     let mut world = World::new(4, Params::default());
     // The first pool takes the prompt once (250 blocks) and the answers (16 blocks each) of 4 requests.
