@@ -3,6 +3,8 @@
 pub(crate) mod blocks;
 pub(crate) mod explain;
 pub(crate) mod guard;
+mod keys;
+mod members;
 pub(crate) mod metrics;
 pub(crate) mod routes;
 pub(crate) mod status;

@@ -79,6 +79,8 @@ pub(crate) struct HttpConfig {
     pub(crate) admin_listen: Option<SocketAddr>,
     /// File of tenants and their API keys.
     pub(crate) keys: Option<PathBuf>,
+    /// Callers need a key even while neither that file nor the cluster has one.
+    pub(crate) require_keys: bool,
     /// PEM file of the certificate chain of `listen`; with `tls_key`.
     pub(crate) tls_cert: Option<PathBuf>,
     /// PEM file of its private key.
@@ -95,11 +97,17 @@ pub(crate) struct HttpConfig {
     pub(crate) idle_s: u64,
     /// How long stored responses are kept.
     pub(crate) responses_h: u64,
+    /// Room for those that this node keeps.
+    pub(crate) responses_mib: u32,
     /// Lines that are left out of prompts because they change in every call.
     pub(crate) volatile_lines: frontend::VolatileLines,
 }
 
 impl HttpConfig {
+    pub(crate) fn has_keys(&self) -> bool {
+        self.keys.is_some() || self.require_keys
+    }
+
     /// The URL of a listener at `address`.
     pub(crate) fn url(&self, address: SocketAddr) -> String {
         let scheme = if self.tls_cert.is_some() { "https" } else { "http" };
@@ -151,6 +159,8 @@ pub(crate) struct DramConfig {
 pub(crate) struct AuditConfig {
     /// Entries are kept at least so long.
     pub(crate) keep_days: u32,
+    /// The usage of a day is kept so long.
+    pub(crate) usage_days: u32,
 }
 
 /// `[transfer]`
@@ -225,6 +235,7 @@ impl Default for HttpConfig {
             listen: SocketAddr::from(([127, 0, 0, 1], HTTP_PORT)),
             admin_listen: None,
             keys: None,
+            require_keys: false,
             tls_cert: None,
             tls_key: None,
             insecure: false,
@@ -233,6 +244,7 @@ impl Default for HttpConfig {
             max_body_mib: 32,
             idle_s: 60,
             responses_h: 720,
+            responses_mib: 256,
             volatile_lines: frontend::VolatileLines::default(),
         }
     }
@@ -268,7 +280,7 @@ impl Default for DramConfig {
 
 impl Default for AuditConfig {
     fn default() -> Self {
-        Self { keep_days: 190 }
+        Self { keep_days: 190, usage_days: 800 }
     }
 }
 
@@ -418,6 +430,7 @@ impl Config {
         if args.admin.is_some() {
             self.http.admin_listen = args.admin;
         }
+        self.http.require_keys |= args.require_keys;
         self.http.insecure |= args.insecure_http;
         set(&mut self.cluster.listen, args.listen.as_ref());
         if !args.advertise.is_empty() {

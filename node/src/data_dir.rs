@@ -105,6 +105,7 @@ impl DataDir {
         }
         let identity = identity(dir, args)?;
         if args.new_identity {
+            records.delete("cluster", b"secrets").map_err(database_error)?;
             records.delete("cluster", b"self").map_err(database_error)?;
             for kind in ["member", "entry"] {
                 let keys = records.keys(kind).map_err(database_error)?;

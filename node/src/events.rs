@@ -3,7 +3,8 @@
 
 use crate::admin::types::{Pinned, Purge, Receipt, RetentionReport};
 use audit::Timed;
-use protocol::id::{SessionId, TenantId};
+use protocol::access::{Order, Role, key_id};
+use protocol::id::{NodeId, SessionId, TenantId};
 use protocol::prompt::{Prompt, RangeClaim};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -35,6 +36,12 @@ pub(crate) enum Event {
         node: String,
         from: SocketAddr,
     },
+    /// A change of access, on every node that learns of it.
+    Access {
+        by: String,
+        #[serde(flatten)]
+        change: Access,
+    },
     EngineDied {
         engine: u16,
         /// Only for the log: an engine's last words may quote a prompt.
@@ -45,6 +52,9 @@ pub(crate) enum Event {
         method: String,
         path: String,
         from: IpAddr,
+        /// The id of the cluster's key that the caller used.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        key: Option<String>,
         status: u16,
     },
     Request {
@@ -71,6 +81,20 @@ pub(crate) enum Event {
     BucketSwept {
         tombstones: u64,
     },
+}
+
+#[derive(Serialize)]
+#[serde(tag = "change", rename_all = "snake_case")]
+pub(crate) enum Access {
+    Joined { node: String, token: String, issuer: bool },
+    Left,
+    Removed { node: String },
+    Rotated { key: String },
+    TokenMade { token: String, expires: String, uses: u32, issuer: bool },
+    TokenRevoked { token: String },
+    KeyAdded { key: String, role: &'static str, tenant: Option<TenantId> },
+    KeyRevoked { key: String },
+    TenantSet { tenant: TenantId, settings: BTreeMap<&'static str, Option<i64>> },
 }
 
 /// A request's claim on a range of its tokens.
@@ -110,12 +134,54 @@ impl Event {
         })
     }
 
+    pub(crate) fn of_order(by: &NodeId, order: &Order) -> Option<Self> {
+        let serial = |serial: u64| format!("{serial:016x}");
+        let change = match order {
+            Order::Issuer(..) => return None,
+            Order::Leave => Access::Left,
+            Order::Admit(node, it) => Access::Joined {
+                node: node.to_string(),
+                token: serial(it.serial),
+                issuer: it.issuer,
+            },
+            Order::Remove(node, _) => Access::Removed { node: node.to_string() },
+            Order::Rotate(it) => Access::Rotated { key: it.key.to_string() },
+            Order::Token(it) => {
+                let expires = audit::time(it.expires.0.saturating_mul(1000));
+                Access::TokenMade {
+                    token: serial(it.serial),
+                    expires,
+                    uses: it.uses,
+                    issuer: it.issuer,
+                }
+            }
+            Order::RevokeToken(it) => Access::TokenRevoked { token: serial(*it) },
+            Order::Key(it) => {
+                let tenant =
+                    if let Role::Use(tenant, _) = &it.role { Some(tenant.clone()) } else { None };
+                Access::KeyAdded { key: key_id(&it.digest), role: it.role.name(), tenant }
+            }
+            Order::RevokeKey(it) => Access::KeyRevoked { key: key_id(it) },
+            Order::Tenant(tenant, _, settings) => {
+                let settings = settings.iter().map(|(it, value)| (it.name(), *value)).collect();
+                Access::TenantSet { tenant: tenant.clone(), settings }
+            }
+        };
+        Some(Self::Access { by: by.to_string(), change })
+    }
+
     fn log(&self) {
         match self {
             Self::Reloaded { changed, .. } => tracing::info!(?changed, "configuration reloaded"),
             Self::KeysReloaded { tenants } => tracing::info!(tenants, "API keys reloaded"),
             Self::Admitted { node, from } => {
                 tracing::info!(node = %&node[..8], peer = %from, "admitted");
+            }
+            Self::Access { by, change: Access::Removed { node } } => {
+                tracing::info!(node = %&node[..8], by = %&by[..8], "a member was removed");
+            }
+            Self::Access { by, change: Access::Rotated { .. } } => {
+                tracing::info!(by = %&by[..8], "the cluster's keys were rotated");
             }
             Self::EngineDied { engine, reason } => {
                 tracing::error!(engine, reason, "the engine died; restarting it");

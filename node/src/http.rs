@@ -58,7 +58,7 @@ fn bind(listener: Listener, addr: SocketAddr) -> Result<TcpListener, CliError> {
 pub(crate) struct Listeners {
     main: TcpListener,
     admin: Option<TcpListener>,
-    credentials: Credentials,
+    pub(crate) credentials: Credentials,
     tls: Option<TlsAcceptor>,
 }
 
@@ -83,11 +83,12 @@ impl Listeners {
     pub(crate) fn serve(
         self,
         routes: Routes,
-        config: HttpConfig,
+        mut config: HttpConfig,
         drain: &Arc<DrainState>,
         jobs: &Jobs,
     ) -> Served {
         let Self { main, admin, credentials, tls } = self;
+        config.require_keys = credentials.keys.are_required();
         let sites = sites(&routes, &config, &credentials).map(ArcSwap::from_pointee).map(Arc::new);
         let listen = |name, listener, site: &Arc<ArcSwap<Site>>, tls, drain| {
             let stop = jobs.stop().clone();
@@ -114,9 +115,11 @@ impl Served {
     /// Reads the keys and the certificate again, and serves later requests with `config`.
     pub(crate) fn refresh(&mut self, config: &HttpConfig, outdated: &Outdated, events: &Events) {
         self.credentials.refresh(config, outdated, events);
-        if self.config != *config {
-            self.config = config.clone();
-            let new = sites(&self.routes, config, &self.credentials);
+        let config =
+            HttpConfig { require_keys: self.credentials.keys.are_required(), ..config.clone() };
+        if self.config != config {
+            self.config = config;
+            let new = sites(&self.routes, &self.config, &self.credentials);
             self.sites.iter().zip(new).for_each(|(site, new)| site.store(Arc::new(new)));
         }
     }
@@ -134,9 +137,9 @@ fn sites(routes: &Routes, config: &HttpConfig, credentials: &Credentials) -> [Si
         ..frontend::Limits::default()
     };
     // With API keys, `/metrics` requires admin access.
-    let metrics = if config.keys.is_some() { guarded.clone() } else { open };
+    let metrics = if config.has_keys() { guarded.clone() } else { open };
     let access = from_fn_with_state(Arc::new(config.clone()), access::guard);
-    let api = frontend::router(cluster.clone(), credentials.keys(), limits)
+    let api = frontend::router(cluster.clone(), credentials.keys.clone(), limits)
         .layer(from_fn_with_state(cluster, while_loading))
         .merge(metrics)
         .layer(access);

@@ -26,12 +26,13 @@ mod logging;
 mod outdated;
 mod requests;
 mod startup;
+mod tenants;
 mod usage;
 
 use cli::args::{Cli, Command, ConfigCommand, RouteCommand};
 use cli::{manual, verbs};
 use common::CliError;
-use std::process::ExitCode;
+use std::io::Write;
 
 /// A request makes and drops some hundred small values on several threads, and a long session buffers
 /// of its history's size: the system's allocator takes a sixth of the CPU time for these, and gives
@@ -40,11 +41,11 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-fn main() -> ExitCode {
+fn main() {
     let cli = match Cli::read() {
         Ok(cli) => cli,
         Err(error) => match cli::args::fault(&error) {
-            Some(fault) => return fail(&fault),
+            Some(fault) => fail(&fault),
             None => error.exit(), // help or version was asked for
         },
     };
@@ -59,7 +60,7 @@ fn main() -> ExitCode {
         Err(error) => Err(CliError::new(error, "raise the limit on threads for this process")),
     };
     match outcome {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => exit(0),
         Err(fault) if fault.restarts() => fail(&restart(fault)),
         Err(fault) => fail(&fault),
     }
@@ -75,9 +76,15 @@ fn restart(fault: CliError) -> CliError {
     fault
 }
 
-fn fail(fault: &CliError) -> ExitCode {
+fn fail(fault: &CliError) -> ! {
     eprintln!("{fault}");
-    ExitCode::from(fault.code())
+    exit(fault.code())
+}
+
+/// Skips the C++ destructors of RocksDB's globals, which crash a thread that is still closing its database.
+fn exit(code: u8) -> ! {
+    let _ = std::io::stdout().flush();
+    signal_hook::low_level::exit(code.into())
 }
 
 async fn run(command: Command) -> Result<(), CliError> {
@@ -89,7 +96,11 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Leave(args) => verbs::leave(&args).await,
         Command::Reload(args) => cli::reload::run(&args).await,
         Command::Ticket(args) => verbs::ticket(&args).await,
-        Command::Token(args) => verbs::token(&args).await,
+        Command::Token(args) => cli::members::token(args).await,
+        Command::Nodes { command } => cli::members::nodes(command).await,
+        Command::Rotate(args) => cli::members::rotate(&args).await,
+        Command::Keys { command } => cli::keys::keys(command).await,
+        Command::Tenants { command } => cli::keys::tenants(command).await,
         Command::Route { command: RouteCommand::Explain { request, client, json } } => {
             verbs::explain(&client, &request, json).await
         }

@@ -11,10 +11,12 @@ pub(crate) enum Part {
     Restart,
     Keys,
     Certificate,
+    /// The cluster's settings of tenants do not fit with the file's.
+    Tenants,
 }
 
 /// The names of [`Part`], in order.
-const NAMES: [&str; 4] = ["file", "restart", "keys", "certificate"];
+const NAMES: [&str; 5] = ["file", "restart", "keys", "certificate", "tenants"];
 
 #[derive(Clone, Default)]
 pub(crate) struct Outdated(Arc<Mutex<[Option<String>; NAMES.len()]>>);

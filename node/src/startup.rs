@@ -8,8 +8,8 @@ pub(crate) mod reload;
 mod run;
 
 use crate::clock::Clock;
+use crate::cluster::join;
 use crate::cluster::membership::Membership;
-use crate::cluster::{admission, join};
 use crate::config::{JoinArgs, NodeArgs};
 use crate::data_dir::DataDir;
 use common::{CliError, entropy};
@@ -50,7 +50,6 @@ pub(crate) async fn start(args: &NodeArgs) -> Result<(), CliError> {
             membership
         }
     };
-    admission::offer_join(&dir, &membership)?;
     run(dir, membership, None, hangups).await
 }
 
@@ -69,7 +68,7 @@ pub(crate) async fn join(args: &JoinArgs) -> Result<(), CliError> {
     let membership = match known {
         Some(known) => {
             let token = args.token_file.as_ref().map(|_| join::token(args)).transpose()?;
-            if token.is_some_and(|token| token.fields.issuer != known.issuer) {
+            if token.is_some_and(|token| token.fields.cluster != known.cluster()) {
                 return Err(CliError::new(
                     format!("this data folder belongs to the cluster {}", known.cluster()),
                     "join another cluster with another --data-dir, or with --new-identity",
@@ -85,7 +84,9 @@ pub(crate) async fn join(args: &JoinArgs) -> Result<(), CliError> {
                     "this node's certificate expired {ago} ago by this machine's clock, so it needs a token"
                 );
             }
-            let membership = join::admission(&dir, args, &addresses).await?;
+            let token = join::token(args)?;
+            base::try_out(&dir.config).await?;
+            let membership = join::admission(&dir, args, &token, &addresses).await?;
             dir.save(&membership)?;
             membership
         }

@@ -1,15 +1,20 @@
-//! Tokens by day, tenant and API key. The entry node counts them, keeps them on disk and copies them
-//! to two other members; a report takes the highest count that any member has.
+//! Tokens by day, tenant and API key. The entry node counts them, keeps them on disk and copies them to two other
+//! members, which pass them on when it is gone. A report takes the highest count that any member has.
+//!
+//! A request is also counted in a row for its model, whose key has the model's name after a space. Older releases
+//! get none of these rows.
 
 use crate::clock::Clock;
 use crate::cluster::peers::{Answers, Peers};
+use crate::config::LiveConfig;
 use crate::database::get;
+use crate::tenants::Tenants;
 use common::CliError;
 use parking_lot::Mutex;
 use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Call, Reply, Usage, UsageKey};
-use protocol::prompt::StreamItem;
-use protocol::wire;
+use protocol::prompt::{Prompt, StreamItem};
+use protocol::wire::{self, handshake::VERSION_6};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -17,13 +22,15 @@ use std::time::Duration;
 use tiers::Records;
 
 const KEEP_EVERY: Duration = Duration::from_secs(2);
-const COPIES: usize = 2;
+pub(crate) const COPIES: usize = 2;
 const PAGE: usize = 16_384;
 
 #[derive(Default)]
 struct Counts {
     all: BTreeMap<UsageKey, [u64; 4]>,
-    /// Changed since they were last written.
+    /// Earlier days are forgotten.
+    first_day: u32,
+    /// Changed or forgotten since they were last written.
     dirty: BTreeSet<UsageKey>,
 }
 
@@ -45,17 +52,32 @@ fn today() -> u32 {
     (Clock::unix().0 / 86_400) as u32
 }
 
+/// The name of the API key, and the model if the row is for one.
+pub(crate) fn key_and_model(key: &UsageKey) -> (&str, Option<&str>) {
+    key.key.split_once(' ').map_or((&key.key, None), |(key, model)| (key, Some(model)))
+}
+
+/// The kind of record on disk.
+fn kind(key: &UsageKey) -> &'static str {
+    if key_and_model(key).1.is_some() { "model-usage" } else { "usage" }
+}
+
 impl UsageLedger {
     pub(crate) fn load(records: &Records) -> Result<Self, CliError> {
         let mut counts = Counts::default();
-        for key in records.keys("usage").unwrap_or_default() {
-            counts.all.extend(get::<Usage>(records, "usage", &key)?);
+        for kind in ["usage", "model-usage"] {
+            for key in records.keys(kind).unwrap_or_default() {
+                counts.all.extend(get::<Usage>(records, kind, &key)?);
+            }
         }
         Ok(Self(Mutex::new(counts)))
     }
 
     fn change(&self, key: UsageKey, by: [u64; 4], how: fn(u64, u64) -> u64) {
         let mut counts = self.0.lock();
+        if key.day < counts.first_day {
+            return;
+        }
         let row = counts.all.entry(key.clone()).or_default();
         let new = std::array::from_fn(|at| how(row[at], by[at]));
         if std::mem::replace(row, new) != new {
@@ -63,36 +85,44 @@ impl UsageLedger {
         }
     }
 
-    pub(crate) fn merge(&self, rows: Vec<Usage>) {
+    fn forget_before(&self, day: u32) {
+        let Counts { all, first_day, dirty } = &mut *self.0.lock();
+        *first_day = day;
+        while let Some(first) = all.first_entry().filter(|it| it.key().day < day) {
+            dirty.insert(first.remove_entry().0);
+        }
+    }
+
+    fn merge(&self, rows: Vec<Usage>) {
         rows.into_iter().for_each(|(key, counts)| self.change(key, counts, u64::max));
     }
 
     /// The next rows after a key, up to a day.
-    pub(crate) fn page(&self, after: &UsageKey, last: u32) -> Vec<Usage> {
+    fn page(&self, after: &UsageKey, last: u32, with_models: bool) -> Vec<Usage> {
         let counts = self.0.lock();
         let rows = counts.all.range((Bound::Excluded(after), Bound::Unbounded));
         rows.take_while(|(key, _)| key.day <= last)
+            .filter(|(key, _)| with_models || key_and_model(key).1.is_none())
             .take(PAGE)
             .map(|(key, row)| (key.clone(), *row))
             .collect()
     }
 
-    /// Writes what has changed; blocks. Returns the days of this node's own rows among that.
-    fn save(&self, records: &Records, me: NodeId) -> BTreeSet<u32> {
+    /// Writes what has changed; blocks. Returns the first day among that with a row of a node that `is_kept`.
+    fn save(&self, records: &Records, is_kept: impl Fn(&NodeId) -> bool) -> Option<u32> {
         let mut counts = self.0.lock();
         let dirty = std::mem::take(&mut counts.dirty);
         let encode = |key: &UsageKey| {
-            Some((wire::encode(key).ok()?, wire::encode(&(key, counts.all.get(key)?)).ok()?))
+            let row = counts.all.get(key).map(|row| wire::encode(&(key, row))).transpose().ok()?;
+            Some((kind(key), wire::encode(key).ok()?, row))
         };
         let rows: Vec<_> = dirty.iter().filter_map(encode).collect();
         drop(counts);
-        let days = dirty.iter().filter(|key| key.node == me).map(|key| key.day).collect();
-        if !rows.is_empty()
-            && records.apply("usage", rows.into_iter().map(|(key, row)| (key, Some(row)))).is_err()
-        {
+        let day = dirty.iter().find(|key| is_kept(&key.node)).map(|key| key.day);
+        if !rows.is_empty() && records.apply_all(rows).is_err() {
             self.0.lock().dirty.extend(dirty);
         }
-        days
+        day
     }
 }
 
@@ -100,23 +130,32 @@ impl UsageLedger {
 pub(crate) struct Meter {
     usage: Arc<Accounting>,
     key: Option<UsageKey>,
+    model: String,
     counts: [u64; 4],
+    /// Set if the tenant has a quota.
+    quotas: Option<Arc<Tenants>>,
 }
 
 impl Meter {
     /// Counts nothing without a key's name.
-    pub(crate) fn new(usage: &Arc<Accounting>, tenant: TenantId, key: Option<String>) -> Self {
+    pub(crate) fn new(
+        usage: &Arc<Accounting>,
+        prompt: &Prompt,
+        key: Option<String>,
+        quotas: Option<Arc<Tenants>>,
+    ) -> Self {
         let key = key.map(|key| UsageKey {
             day: today(),
-            tenant,
+            tenant: prompt.tenant.clone(),
             key,
             node: usage.peers.members.id,
             boot: usage.peers.members.incarnation.counter,
         });
-        Self { usage: usage.clone(), key, counts: [0; 4] }
+        Self { usage: usage.clone(), key, model: prompt.model.clone(), counts: [0; 4], quotas }
     }
 
     pub(crate) fn item(&mut self, item: &StreamItem) {
+        let [.., computed, generated] = self.counts;
         match item {
             StreamItem::Started(it) => {
                 self.counts = [1, it.prompt.cached().into(), it.prompt.computed.into(), 0];
@@ -129,17 +168,27 @@ impl Meter {
                     it.prompt.computed.into(),
                     it.output_tokens.into(),
                 ];
-                self.close();
             }
-            _ => {}
+            _ => return,
+        }
+        if let Some((quotas, key)) = self.quotas.as_ref().zip(self.key.as_ref()) {
+            quotas.charge(
+                &key.tenant,
+                self.counts[2].saturating_sub(computed),
+                self.counts[3].saturating_sub(generated),
+            );
+        }
+        if matches!(item, StreamItem::Finished(_)) {
+            self.close();
         }
     }
 
     fn close(&mut self) {
-        self.key
-            .take()
-            .into_iter()
-            .for_each(|key| self.usage.ledger.change(key, self.counts, u64::saturating_add));
+        let Some(key) = self.key.take() else { return };
+        let by_model = UsageKey { key: format!("{} {}", key.key, self.model), ..key.clone() };
+        for key in [key, by_model] {
+            self.usage.ledger.change(key, self.counts, u64::saturating_add);
+        }
     }
 }
 
@@ -154,39 +203,72 @@ pub(crate) struct Accounting {
     pub(crate) ledger: UsageLedger,
     pub(crate) records: Arc<Records>,
     pub(crate) peers: Peers,
+    pub(crate) config: LiveConfig,
 }
 
 impl Accounting {
-    fn save(&self) -> BTreeSet<u32> {
-        tokio::task::block_in_place(|| self.ledger.save(&self.records, self.peers.members.id))
+    /// Whether this node sees to the copies of a node's rows: its own, and those of nodes that do not run.
+    fn keeps(&self, node: &NodeId) -> bool {
+        *node == self.peers.members.id || self.peers.uncallable(node).is_some()
     }
 
-    /// The members that have copies of this node's counts: the next in the order of their ids.
-    fn replicas(&self) -> Vec<NodeId> {
+    fn save(&self) -> Option<u32> {
+        self.ledger.forget_before(today().saturating_sub(self.config.load().audit.usage_days));
+        tokio::task::block_in_place(|| self.ledger.save(&self.records, |node| self.keeps(node)))
+    }
+
+    fn knows_models(&self, member: &NodeId) -> bool {
+        self.peers.members.view_of(member, |view| view.version).flatten() > Some(VERSION_6)
+    }
+
+    /// Answers [`Call::Usage`].
+    pub(crate) fn answer(
+        &self,
+        from: &NodeId,
+        theirs: Vec<Usage>,
+        wanted: Option<(UsageKey, u32)>,
+    ) -> Vec<Usage> {
+        self.ledger.merge(theirs);
+        wanted
+            .map(|(after, last)| self.ledger.page(&after, last, self.knows_models(from)))
+            .unwrap_or_default()
+    }
+
+    /// The members that run, beginning with the next in the order of their ids. The first ones get the copies.
+    fn successors(&self) -> Vec<NodeId> {
         let mut next = self.peers.members.others();
         next.retain(|member| self.peers.uncallable(member).is_none());
         next.sort_by_key(|member| (*member < self.peers.members.id, *member));
-        next.truncate(COPIES);
         next
     }
 
     /// Saves and copies the last counts of a node that stops.
     pub(crate) async fn hand_over(&self) {
         self.save();
-        let copies = self.replicas().into_iter().map(|it| self.copy(it, today().saturating_sub(1)));
+        // What it holds of others must not leave with it.
+        let leaves = self.peers.members.leaves.load(std::sync::atomic::Ordering::Relaxed);
+        let (from, within) = if leaves { (0, 30) } else { (today().saturating_sub(1), 1) };
+        let copies = self.successors().into_iter().take(COPIES).map(|it| self.copy(it, from));
         let _ =
-            tokio::time::timeout(Duration::from_secs(1), futures::future::join_all(copies)).await;
+            tokio::time::timeout(Duration::from_secs(within), futures::future::join_all(copies))
+                .await;
     }
 
-    /// Keeps the counts on disk, and this node's own on its replicas.
+    /// Keeps the counts on disk, and copies of them on its successors.
     pub(crate) async fn keep(self: Arc<Self>) {
         // For each of them, the first day that it may lack.
         let mut owed = BTreeMap::<NodeId, Option<u32>>::new();
+        let mut before = Vec::new();
         loop {
             tokio::time::sleep(KEEP_EVERY).await;
-            let (changed, next) = (self.save().pop_first(), self.replicas());
-            owed.retain(|member, _| next.contains(member));
-            for member in next {
+            let (changed, next) = (self.save(), self.successors());
+            // The rows of a member that has stopped have lost a copy.
+            let none_stopped =
+                std::mem::replace(&mut before, next.clone()).iter().all(|it| next.contains(it));
+            owed.retain(|member, _| {
+                none_stopped && next.iter().take(COPIES).any(|it| it == member)
+            });
+            for member in next.into_iter().take(COPIES) {
                 let from = owed.entry(member).or_insert(Some(0));
                 *from = from.iter().copied().chain(changed).min();
                 if let Some(day) = *from
@@ -199,13 +281,14 @@ impl Accounting {
     }
 
     async fn copy(&self, member: NodeId, from: u32) -> Result<(), String> {
-        let mut rows = self.ledger.page(&before(from), u32::MAX);
+        let with_models = self.knows_models(&member);
+        let mut rows = self.ledger.page(&before(from), u32::MAX, with_models);
         while let Some((after, _)) = rows.last().cloned() {
-            rows.retain(|(key, _)| key.node == self.peers.members.id);
+            rows.retain(|(key, _)| self.keeps(&key.node));
             if !rows.is_empty() {
                 self.peers.call(member, &Call::Usage(rows, None)).await?;
             }
-            rows = self.ledger.page(&after, u32::MAX);
+            rows = self.ledger.page(&after, u32::MAX, with_models);
         }
         Ok(())
     }
@@ -232,7 +315,7 @@ impl Accounting {
         loop {
             let call = Call::Usage(Vec::new(), Some((after.clone(), to)));
             let rows = if member == self.peers.members.id {
-                self.ledger.page(&after, to)
+                self.ledger.page(&after, to, true)
             } else if let Reply::Usage(rows) = self.peers.call(member, &call).await? {
                 rows
             } else {

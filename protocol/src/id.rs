@@ -174,7 +174,7 @@ impl TryFrom<String> for SessionId {
 }
 
 /// The owner of a key space of prefixes. Tenants never share blocks.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default)]
 pub struct TenantId(pub String);
 
 impl TenantId {

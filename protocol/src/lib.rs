@@ -2,11 +2,12 @@
 //!
 //! Everything that two crates must agree on is named here: who ([`id`]), when ([`time`]), what
 //! ([`hash`], [`block`], [`card`], [`prompt`], [`constraint`], [`state`]), what is told ([`event`], [`wire`]),
-//! what is to be done ([`op`], [`disk`], [`plan`]) and who may belong ([`sign`], [`trust`]). Knows no
+//! what is to be done ([`op`], [`disk`], [`plan`]) and who may belong ([`sign`], [`trust`], [`access`]). Knows no
 //! sockets, clocks or policy.
 //!
 //! Start at [`prompt::Prompt`] and follow the path Request → Prompt → Placed → Lease → Stream.
 
+pub mod access;
 pub mod block;
 pub mod card;
 pub mod checkpoint;
@@ -24,6 +25,7 @@ pub mod prompt;
 pub mod sign;
 pub mod state;
 pub mod tables;
+pub mod tenant;
 pub mod time;
 pub mod trust;
 pub mod wire;

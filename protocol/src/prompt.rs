@@ -252,7 +252,7 @@ pub enum FinishReason {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, thiserror::Error)]
 pub enum Refusal {
     /// No room now.
-    #[error("all engines are busy; retry in {} ms", retry_after.as_ms())]
+    #[error("all engines are busy; retry in {:.0} ms", retry_after.as_ms())]
     Busy {
         /// When to come again.
         retry_after: Span,

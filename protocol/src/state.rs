@@ -85,8 +85,16 @@ pub struct Version {
     pub counter: u64,
     /// The node at which the write came in.
     pub writer: NodeId,
-    /// Tells the writer's writes apart, in all its lives: it begins at random.
+    /// Its lower half tells the writer's writes apart, in all its lives: it begins at random.
     pub write: u64,
+}
+
+impl Version {
+    /// Stands for the record's tenant. It is the upper half of `write`, which older releases keep as it is; all
+    /// that one of their runs has written is one group.
+    pub fn group(&self) -> u32 {
+        (self.write >> 32) as u32
+    }
 }
 
 /// How much `node` wants the records of a place: the members that want them most are their owners.

@@ -1,5 +1,6 @@
 //! Entries of the tables that every node holds, and how nodes exchange them. Since wire version 7.
 
+use crate::access::{Digest, Order, Secrets};
 use crate::id::{Incarnation, NodeId};
 use crate::kv::Tombstone;
 use crate::sign::{Keypair, Signature};
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Longest body of an entry.
-pub const BODY_MAX: usize = 16 << 10;
+pub const BODY_MAX: usize = 64 << 10;
 
 /// One run of a node. Each numbers its entries anew, so a folder restored from a backup reuses no number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
@@ -27,6 +28,8 @@ pub type Heads = BTreeMap<Author, u64>;
 pub enum Change {
     /// The table of purges only grows.
     Purge(Tombstone),
+    /// Members, tokens, keys and tenants.
+    Access(Order),
 }
 
 /// A signed change.
@@ -64,6 +67,11 @@ impl Entry {
             )
     }
 
+    /// A hash of this entry and of those that `before` is the hash of.
+    pub fn chained_hash(&self, before: &Digest) -> Digest {
+        blake3::keyed_hash(before, &Self::signed_bytes(self.author, self.number, &self.body)).into()
+    }
+
     /// `None` if it is of a later release.
     pub fn change(&self) -> Option<Change> {
         wire::decode(&self.body).ok()
@@ -75,6 +83,31 @@ impl Entry {
 pub struct Exchange {
     /// What the sender has.
     pub heads: Heads,
-    /// The next of those that the receiver is known to lack.
+    /// The next of those that the receiver is known to lack, in the order in which the sender stored them.
     pub entries: Vec<Entry>,
+}
+
+/// Asks for entries without being connected as a member, as the second frame of `dn-rejoin/1`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Pull {
+    /// What the sender has.
+    pub heads: Heads,
+    /// The issuing key whose secrets it lacks.
+    pub wants: Option<NodeId>,
+}
+
+/// The answer to a [`Pull`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Pulled {
+    /// The asker is a member.
+    News {
+        /// The next of those that it lacks.
+        entries: Vec<Entry>,
+        /// Whom those and all later ones remove.
+        removed: Vec<NodeId>,
+        /// What it wants, as far as it may have it.
+        secrets: Option<Secrets>,
+    },
+    /// It is none any more. These entries prove it.
+    Removed(Vec<Entry>),
 }

@@ -3,6 +3,7 @@
 use crate::id::{ClusterId, NodeId};
 use crate::sign::{Keypair, Signature};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 use zeroize::Zeroizing;
 
@@ -43,7 +44,7 @@ pub struct TokenFields {
     pub serial: u64,
     /// Not valid after.
     pub expires: UnixTime,
-    /// How often it may be used, counted per admitting node.
+    /// How many nodes it admits.
     pub uses: u32,
     /// Labels of the members it admits.
     pub labels: Vec<String>,
@@ -206,9 +207,9 @@ impl MemberCert {
         cert
     }
 
-    /// Whether `issuer` admitted this member to `cluster` and the certificate has not run out.
-    pub fn is_valid(&self, issuer: &NodeId, cluster: ClusterId, now: UnixTime) -> bool {
-        now <= self.expires && self.is_genuine(issuer, cluster)
+    /// Whether its member may admit others.
+    pub fn is_issuer(&self) -> bool {
+        self.labels.iter().any(|label| label == LABEL_ISSUER)
     }
 
     /// Whether `issuer` admitted this member to `cluster` at any time.
@@ -225,7 +226,40 @@ impl MemberCert {
     }
 }
 
-/// The cluster id that belongs to an issuing key.
+/// Who may belong, as far as one node knows.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Trust {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The issuing keys that it has had, newest first.
+    pub keys: Vec<NodeId>,
+    /// All members. `None` before the first rotation, when a certificate is enough.
+    pub members: Option<BTreeSet<NodeId>>,
+    /// Those that were removed or have left.
+    pub gone: BTreeSet<NodeId>,
+    /// Members of an older wire version are refused, because they would not enforce what was withdrawn.
+    pub version_min: u16,
+}
+
+impl Trust {
+    /// That of a cluster that has withdrawn nothing.
+    pub fn new(cluster: ClusterId, key: NodeId) -> Self {
+        let version_min = crate::wire::handshake::VERSION_MIN;
+        Self { cluster, keys: vec![key], members: None, gone: BTreeSet::new(), version_min }
+    }
+
+    /// Whether a certificate of this node would count.
+    pub fn allows(&self, node: &NodeId) -> bool {
+        !self.gone.contains(node) && self.members.as_ref().is_none_or(|all| all.contains(node))
+    }
+
+    /// Whether a certificate makes a member, if it has not expired.
+    pub fn accepts(&self, cert: &MemberCert) -> bool {
+        self.allows(&cert.node) && self.keys.iter().any(|key| cert.is_genuine(key, self.cluster))
+    }
+}
+
+/// The id of the cluster that was founded with this issuing key.
 pub fn cluster_of(issuer: &NodeId) -> ClusterId {
     let mut short = [0u8; 16];
     blake3::Hasher::new_derive_key("dynamo-node 2026-11 cluster id")

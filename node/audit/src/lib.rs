@@ -24,20 +24,24 @@ use tokio::sync::oneshot;
 /// An event is on disk within this time.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 const TRIM_EVERY: Duration = Duration::from_secs(3600);
-/// Requests for pages that may wait for the disk.
-const READS_MAX: usize = 256;
+/// Calls that may wait for the disk.
+const CALLS_MAX: usize = 256;
 
 /// An event with its time. It serialises to an object whose field `event` names it.
 pub type Timed<E> = Arc<(SystemTime, E)>;
 
-type Read = (Option<u64>, oneshot::Sender<io::Result<Page>>);
+/// Answered when all earlier events are written.
+enum Call {
+    Flush(oneshot::Sender<()>),
+    Page(Option<u64>, oneshot::Sender<io::Result<Page>>),
+}
 
 /// The running log. Dropping it writes the remaining events.
 pub struct Audit {
-    reads: mpsc::SyncSender<Read>,
+    calls: mpsc::SyncSender<Call>,
     keep: Arc<Mutex<Duration>>,
     failure: Arc<Mutex<Option<String>>>,
-    /// Declared after `reads`, whose end stops the thread.
+    /// Declared after `calls`, whose end stops the thread.
     _writer: Thread,
 }
 
@@ -88,10 +92,10 @@ impl<E: Serialize> Writer<E> {
         self.log.sync()
     }
 
-    fn run(mut self, reads: &mpsc::Receiver<Read>) {
+    fn run(mut self, calls: &mpsc::Receiver<Call>) {
         let mut trimmed = None::<Instant>;
         loop {
-            let read = reads.recv_timeout(SYNC_EVERY);
+            let call = calls.recv_timeout(SYNC_EVERY);
             let mut result = self.write();
             if trimmed.is_none_or(|at| at.elapsed() > TRIM_EVERY) {
                 self.log.keep = *self.keep.lock();
@@ -102,8 +106,11 @@ impl<E: Serialize> Writer<E> {
             });
             let before = std::mem::replace(&mut *self.failure.lock(), failure.clone());
             failure.iter().filter(|_| before.is_none()).for_each(|text| tracing::error!("{text}"));
-            match read {
-                Ok((file, reply)) => drop(reply.send(result.and_then(|()| self.log.page(file)))),
+            match call {
+                Ok(Call::Flush(reply)) => _ = reply.send(()),
+                Ok(Call::Page(file, reply)) => {
+                    drop(reply.send(result.and_then(|()| self.log.page(file))));
+                }
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
             }
@@ -122,10 +129,10 @@ impl Audit {
         let (log, failure) = (Log::open(dir, records, keep)?, Arc::<Mutex<_>>::default());
         let keep = Arc::new(Mutex::new(keep));
         let writer = Writer { log, events, lost: 0, keep: keep.clone(), failure: failure.clone() };
-        let (reads, asked) = mpsc::sync_channel(READS_MAX);
+        let (calls, asked) = mpsc::sync_channel(CALLS_MAX);
         let thread = std::thread::Builder::new().name("audit".into());
         Ok(Self {
-            reads,
+            calls,
             keep,
             failure,
             _writer: Thread(Some(thread.spawn(move || writer.run(&asked))?)),
@@ -142,10 +149,20 @@ impl Audit {
         self.failure.lock().clone()
     }
 
+    /// Writes all earlier events, unless the disk fails or stalls.
+    pub async fn flush(&self) {
+        let (reply, written) = oneshot::channel();
+        if self.calls.try_send(Call::Flush(reply)).is_ok() {
+            let _ = written.await;
+        }
+    }
+
     /// Writes all earlier events, then reads one file, by default the last.
     pub async fn page(&self, file: Option<u64>) -> Result<Page, String> {
         let (reply, page) = oneshot::channel();
-        self.reads.try_send((file, reply)).map_err(|_| "the audit log is behind; try again")?;
+        self.calls
+            .try_send(Call::Page(file, reply))
+            .map_err(|_| "the audit log is behind; try again")?;
         let page = page.await.map_err(|error| error.to_string())?;
         page.map_err(|error| format!("the audit log cannot be used: {error}"))
     }

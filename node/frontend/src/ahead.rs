@@ -126,7 +126,8 @@ impl Ahead {
         ask.nvext.hints.strict_priority = None;
         ask.nvext.session_final = None;
         let id = RequestId(cluster.fresh_id());
-        let who = Who { id, tenant, session, seed: 0, priority: PRIORITY };
+        let who =
+            Who { id, tenant, session, seed: 0, priority: PRIORITY, ceiling: Default::default() };
         let mut prompt =
             prompt::prepare(&ask, who, &served, &key, &cache, &Client::stays())?.prompt;
         // It waits behind all others, but its blocks are worth as much as the turn's.

@@ -48,6 +48,8 @@ pub(crate) struct Untold {
     pub(crate) miss: Arc<Miss>,
     /// Takes the generated tokens down for the next turn.
     pub(crate) spoken: Spoken,
+    /// See [`crate::Counted::running`].
+    pub(crate) running: Option<Box<dyn Send + Sync>>,
 }
 
 /// A prompt whose answer the next turn may go on from.
@@ -90,6 +92,7 @@ pub(crate) struct Answer {
     miss: Arc<Miss>,
     spoken: Spoken,
     arrived: Instant,
+    _running: Option<Box<dyn Send + Sync>>,
 }
 
 impl Answer {
@@ -102,7 +105,7 @@ impl Answer {
         untold: Untold,
         arrived: Instant,
     ) -> Self {
-        let Untold { extra, hints, miss, spoken } = untold;
+        let Untold { extra, hints, miss, spoken, running } = untold;
         let prompt_tokens = if extra.prompt_token_ids {
             prompt.tokens.iter().map(|token| token.0).collect()
         } else {
@@ -124,6 +127,7 @@ impl Answer {
             miss,
             spoken,
             arrived,
+            _running: running,
         }
     }
 

@@ -163,6 +163,10 @@ impl Bodies {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn clear(&self) {
+        self.lock().clear();
+    }
+
     /// Reads a body of `tenant` whose history is the list `list`. `read` takes what is known of the
     /// history already and a body without it.
     pub(crate) fn read(

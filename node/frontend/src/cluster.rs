@@ -4,8 +4,9 @@ use crate::format::Format;
 use futures::future::BoxFuture;
 use protocol::hash::{ClientSalt, PrefixHash, RoutingKey};
 use protocol::id::{NodeId, TenantId};
-use protocol::kv::{Done, Order};
+use protocol::kv::{Blocks, Done, Order};
 use protocol::prompt::{Prompt, Refusal, StreamItem};
+use protocol::tenant::{Amounts, Standing};
 use protocol::time::Span;
 use std::sync::Arc;
 
@@ -49,6 +50,14 @@ pub trait Cluster: Send + Sync + 'static {
         client_salt: Option<&ClientSalt>,
     ) -> Option<RoutingKey>;
 
+    /// Counts a request against its tenant's quotas, unless one of them refuses it.
+    fn count(&self, _tenant: &TenantId, _quotas: Amounts<Option<u64>>) -> Counted {
+        Counted::default()
+    }
+
+    /// Has `forget` called for each purge, until it returns false.
+    fn on_purge(&self, _forget: Forget) {}
+
     /// Places and serves a prompt. Dropping the future or the receiver cancels.
     fn serve(&self, prompt: Prompt, want: Want) -> BoxFuture<'static, Result<Served, Refusal>>;
 
@@ -90,6 +99,18 @@ pub trait Cluster: Send + Sync + 'static {
     fn fresh_id(&self) -> u128;
 }
 
+/// Drops what is kept of purged prompts.
+pub type Forget = Box<dyn Fn(&Blocks) -> bool + Send>;
+
+/// The answer of [`Cluster::count`].
+#[derive(Default)]
+pub struct Counted {
+    /// For each quota that is set.
+    pub standings: Amounts<Option<Standing>>,
+    /// The request counts as running until this is dropped.
+    pub running: Option<Box<dyn Send + Sync>>,
+}
+
 /// The name of a record that the cluster keeps; it says nothing about what is in it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct RecordName {
@@ -97,6 +118,8 @@ pub struct RecordName {
     pub place: [u8; 16],
     /// Tells records of one place apart.
     pub name: [u8; 16],
+    /// The same for all records of a tenant. When room is short, the largest group loses first.
+    pub group: u32,
 }
 
 /// How well a record is kept.
@@ -142,6 +165,8 @@ pub struct Want {
     pub target: Option<NodeId>,
     /// The name of its API key, for the usage; empty without one. `None` if no client sent it.
     pub key: Option<String>,
+    /// Its tokens count against a quota.
+    pub has_quota: bool,
     /// Its SLO class (`nvext.router.class`).
     pub class: Option<String>,
     /// Its own targets and labels (`nvext.router`, `nvext.routing_constraints`).

@@ -27,14 +27,15 @@ pub async fn prompt_of(
     let work = move || {
         let bytes = body.to_string().into_bytes();
         let tenant = TenantId::local();
+        let caller = crate::keys::Caller { id: tenant.clone(), ..Default::default() };
         let seal = || Seal::of_reasoning(&cluster.sealing_secret(&tenant));
         let (mut ask, _) = Endpoint::guess(&body)
             .read(&bytes, seal, Recalled::default(), &volatile)
             .map_err(|error| error.message)?;
         let (served, key) =
-            resolve(cluster.as_ref(), &mut ask, &tenant).map_err(|error| error.message)?;
+            resolve(cluster.as_ref(), &mut ask, &caller).map_err(|error| error.message)?;
         let (id, session) = (RequestId(cluster.fresh_id()), Session::default());
-        let who = Who { id, tenant, session, seed: 0, priority: 0 };
+        let who = Who { id, tenant, session, seed: 0, priority: 0, ceiling: caller.ceiling };
         let cache = PrefixCache::new(0);
         prompt::prepare(&ask, who, &served, &key, &cache, &Client::stays())
             .map(|prepared| (prepared.prompt, ask.nvext.want(ask.stream)))

@@ -119,7 +119,9 @@ impl Keeper {
             half.copy_from_slice(&hash.as_bytes()[..16]);
             half
         };
-        RecordName { place: half(id), name: half(&format!("{id}/{part}")) }
+        let [a, b, c, d, ..] = half("");
+        let group = u32::from_le_bytes([a, b, c, d]);
+        RecordName { place: half(id), name: half(&format!("{id}/{part}")), group }
     }
 
     /// Keeps a response. This goes on when the client leaves: parts without their first would only

@@ -52,7 +52,9 @@ mod variables;
 mod volatile;
 mod weight;
 
-pub use cluster::{Cluster, Kept, Loading, RecordName, Served, ServedModel, Unkept, Want};
+pub use cluster::{
+    Cluster, Counted, Forget, Kept, Loading, RecordName, Served, ServedModel, Unkept, Want,
+};
 pub use explain::prompt_of;
 pub use format::{Format, UnknownFormat};
 pub use keys::{KEY_MIN, KeyError, Keys, TenantSpec};

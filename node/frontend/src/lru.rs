@@ -73,6 +73,10 @@ impl<V: Clone> Lru<V> {
         }
     }
 
+    pub(crate) fn clear(&mut self) {
+        *self = Self::new(self.limit);
+    }
+
     fn remove(&mut self, key: &Digest) {
         if let Some(entry) = self.entries.remove(key) {
             self.order.remove(&entry.used);

@@ -7,6 +7,7 @@ use crate::prompt::cache::common;
 use model::Tokenizer;
 use protocol::hash::{GRANULE, PrefixHash, Token};
 use protocol::id::{RequestId, SessionId, TenantId};
+use protocol::kv::Blocks;
 use protocol::prompt::{Prompt, PromptSources};
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -135,6 +136,22 @@ impl Misses {
         });
         self.requests.insert(prompt.id, (prompt.tenant.clone(), miss.clone()));
         miss
+    }
+
+    /// Forgets the prompts that a purge is about. One by prefix takes all of its tenant.
+    pub(crate) fn forget(&self, purged: &Blocks) {
+        let matches = |tenant: &TenantId, session: Option<&SessionId>| match purged {
+            Blocks::Prefix(of, _) => of == tenant,
+            _ => Blocks::of_owner(tenant, session).contains(purged),
+        };
+        for (key, _) in self.sessions.iter().filter(|(key, _)| matches(&key.0, Some(&key.1))) {
+            self.sessions.invalidate(&*key);
+        }
+        let requests = self.requests.iter();
+        for (id, _) in requests.filter(|(_, (tenant, miss))| matches(tenant, miss.session.as_ref()))
+        {
+            self.requests.invalidate(&*id);
+        }
     }
 
     /// What is known of a tenant's request.

@@ -214,6 +214,7 @@ impl NvExt {
             key: None,
             class: self.class.clone(),
             needs: self.needs.clone(),
+            has_quota: false,
         }
     }
 }

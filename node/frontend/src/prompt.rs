@@ -42,6 +42,7 @@ pub(crate) struct Who {
     pub(crate) seed: u64,
     /// Used when the client gave no priority.
     pub(crate) priority: i32,
+    pub(crate) ceiling: crate::keys::Ceiling,
 }
 
 /// A request that is ready to be placed.

@@ -6,6 +6,7 @@ mod missed;
 mod models;
 mod openapi;
 mod prefetch;
+mod quota;
 pub(crate) mod speech;
 mod tokens;
 mod unknown;
@@ -14,11 +15,11 @@ use crate::ahead::{self, Ahead, Said};
 use crate::answer::{Answer, Next, Spoken, Untold};
 use crate::ask::Ask;
 use crate::bodies::Bodies;
-use crate::cluster::{Cluster, ServedModel};
+use crate::cluster::{Cluster, Counted, ServedModel};
 use crate::constraint;
 use crate::error::{ApiError, Dialect, Kind};
 use crate::keeper::{self, Keeper, Remembered};
-use crate::keys::{Keys, Tenant};
+use crate::keys::{Caller, Keys};
 use crate::misses::Misses;
 use crate::prefill;
 use crate::prompt::cache::PrefixCache;
@@ -37,7 +38,9 @@ use axum::response::Response;
 use axum::routing::{MethodRouter, get, post};
 use protocol::hash::{ClientSalt, RoutingKey};
 use protocol::id::{RequestId, TenantId};
+use protocol::kv::Blocks;
 use protocol::prompt::Refusal;
+use protocol::trust::UnixTime;
 use serde_json::{Value, json};
 use speech::{Endpoint, Speech, Style};
 use std::sync::Arc;
@@ -111,7 +114,7 @@ struct App {
 pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axum::Router {
     let limits = Limits { heartbeat: limits.heartbeat.min(Duration::from_secs(15)), ..limits };
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
-    let app = App {
+    let app = Arc::new(App {
         cluster,
         keys,
         cache: Arc::new(PrefixCache::new(limits.cache_bytes / 4 * 3)),
@@ -123,7 +126,10 @@ pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axu
         preparing: Arc::new(Semaphore::new(cores)),
         compiling: Arc::new(Semaphore::new((cores / 2).max(1))),
         limits,
-    };
+    });
+    let weak = Arc::downgrade(&app);
+    app.cluster
+        .on_purge(Box::new(move |blocks| weak.upgrade().map(|app| app.forget(blocks)).is_some()));
     let add = |router: axum::Router<Arc<App>>, (path, methods)| router.route(path, methods);
     routes()
         .into_iter()
@@ -131,7 +137,7 @@ pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axu
         .method_not_allowed_fallback(unknown::method)
         .fallback(unknown::path)
         .layer(tower_http::catch_panic::CatchPanicLayer::custom(panicked))
-        .with_state(Arc::new(app))
+        .with_state(app)
 }
 
 /// The answer where a handler panicked.
@@ -214,14 +220,16 @@ async fn serve(
     body: Body,
 ) -> Response {
     let id = app.request();
-    let answer = match app.keys.admit_key(&headers) {
-        Ok((tenant, key)) => app.generate(endpoint, &id, (&tenant, key), &headers, body).await,
-        Err(error) => Err(error),
-    };
+    let mut counted = Counted::default();
+    let answer = app.generate(endpoint, &id, &headers, body, &mut counted).await;
     let refuse = |error: ApiError| {
         error.about(endpoint.prompt_field()).response(endpoint.dialect(), &id.to_string())
     };
-    finish(&id, answer.unwrap_or_else(refuse))
+    let mut response = answer.unwrap_or_else(refuse);
+    if counted.standings != [None; 4] {
+        quota::add_headers(&counted.standings, app.cluster.now_unix(), response.headers_mut());
+    }
+    finish(&id, response)
 }
 
 /// A request that is read, rendered, tokenised and hashed.
@@ -238,9 +246,9 @@ struct Ready {
 pub(crate) fn resolve(
     cluster: &dyn Cluster,
     ask: &mut Ask,
-    tenant: &TenantId,
+    caller: &Caller,
 ) -> Result<(ServedModel, RoutingKey), ApiError> {
-    let models = cluster.models();
+    let models = caller.visible(cluster.models());
     let served = match &ask.model {
         Some(name) => models::find(&models, name),
         None => models.first().filter(|_| models.len() == 1),
@@ -254,7 +262,7 @@ pub(crate) fn resolve(
         return Err(ApiError::no_model(asked, &names));
     };
     let salt = ask.nvext.cache_salt.as_deref().map(ClientSalt::of);
-    let Some(key) = cluster.routing_key(&served, tenant, salt.as_ref()) else {
+    let Some(key) = cluster.routing_key(&served, &caller.id, salt.as_ref()) else {
         return Err(Refusal::NoTarget { model: served.name }.into());
     };
     ask.variables = std::mem::take(&mut ask.template)
@@ -265,6 +273,18 @@ pub(crate) fn resolve(
 impl App {
     fn request(&self) -> RequestId {
         RequestId(self.cluster.fresh_id())
+    }
+
+    fn admit(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
+        self.keys.admit(headers, UnixTime(self.cluster.now_unix()))
+    }
+
+    /// Drops the text that a purge is about. The caches of bodies and tokens do not know whose it is.
+    fn forget(&self, blocks: &Blocks) {
+        self.misses.forget(blocks);
+        self.cache.clear();
+        self.bodies.clear();
+        self.remembered.invalidate_all();
     }
 
     fn seal(&self, tenant: &TenantId) -> Seal {
@@ -281,9 +301,9 @@ impl App {
     fn resolve(
         &self,
         ask: &mut Ask,
-        tenant: &TenantId,
+        caller: &Caller,
     ) -> Result<(ServedModel, RoutingKey), ApiError> {
-        resolve(self.cluster.as_ref(), ask, tenant)
+        resolve(self.cluster.as_ref(), ask, caller)
     }
 
     /// Runs `work` here when the body is small, else on a blocking thread, a few at a time.
@@ -322,11 +342,11 @@ impl App {
         self: &Arc<Self>,
         endpoint: Endpoint,
         id: &RequestId,
-        (tenant, api_key): (&Tenant, String),
         headers: &HeaderMap,
         body: Body,
+        counted: &mut Counted,
     ) -> Result<Response, ApiError> {
-        let arrived = Instant::now();
+        let (arrived, tenant) = (Instant::now(), Arc::new(self.admit(headers)?));
         let (body, held) = body::read(headers, body, &self.limits, &self.receiving).await?;
         let keeper = self.keeper(&tenant.id);
         let (wanted, body) = self.wanted(endpoint, body).await?;
@@ -337,8 +357,9 @@ impl App {
             session: Session::of(headers),
             seed: self.cluster.fresh_id() as u64,
             priority: tenant.priority,
+            ceiling: tenant.ceiling,
         };
-        let app = self.clone();
+        let (app, caller) = (self.clone(), tenant.clone());
         let bytes = body.len().saturating_add(recalled.bytes());
         let mut ready = self
             .prepared(bytes, move |client| {
@@ -347,7 +368,7 @@ impl App {
                 let (mut ask, style) =
                     endpoint.read_on(&body, &app.bodies, &who.tenant, seal, recalled, volatile)?;
                 prefill::checked(&ask)?;
-                let (served, key) = app.resolve(&mut ask, &who.tenant)?;
+                let (served, key) = app.resolve(&mut ask, &caller)?;
                 let prepared = prompt::prepare(&ask, who, &served, &key, &app.cache, client)?;
                 Ok(Ready { ask, style, served, key, prepared })
             })
@@ -355,6 +376,10 @@ impl App {
         drop(held);
         self.settle(&mut ready).await?;
         tenant.charge(ready.prepared.shape.prompt_tokens)?;
+        if tenant.quotas != [None; 4] {
+            *counted = self.cluster.count(&tenant.id, tenant.quotas);
+            quota::check(&counted.standings)?;
+        }
         tracing::debug!(
             request = %id,
             model = ready.served.name,
@@ -362,7 +387,7 @@ impl App {
             stream = ready.ask.stream,
             "serving"
         );
-        self.answer(id, ready, keeper, api_key, arrived).await
+        self.answer(id, ready, keeper, (tenant.key.clone(), counted.running.take()), arrived).await
     }
 
     /// Makes sure that the answer's constraint can be enforced, before anything is placed. A hostile
@@ -400,12 +425,16 @@ impl App {
         id: &RequestId,
         ready: Ready,
         keeper: Keeper,
-        api_key: String,
+        (api_key, running): (String, Option<Box<dyn Send + Sync>>),
         arrived: Instant,
     ) -> Result<Response, ApiError> {
         let Ready { ask, style, served, key, prepared } = ready;
         let extra = ask.nvext.extra;
-        let want = crate::Want { key: Some(api_key), ..ask.nvext.want(ask.stream) };
+        let want = crate::Want {
+            key: Some(api_key),
+            has_quota: running.is_some(),
+            ..ask.nvext.want(ask.stream)
+        };
         let prompt = prepared.shape.prompt_tokens;
         let mut ahead = prepared.prompt.hints.speculative_prefill.then(|| {
             let session = Session {
@@ -433,7 +462,7 @@ impl App {
             model: served.model.clone(),
             prompt: prepared.tokenised,
         };
-        let told = Untold { extra, hints: prepared.outcomes, miss, spoken };
+        let told = Untold { extra, hints: prepared.outcomes, miss, spoken, running };
         let mut answer =
             Answer::new(&self.cluster, prepared.prompt, want, translator, told, arrived);
         let model = ask.model.clone().unwrap_or(served.name);

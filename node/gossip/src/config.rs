@@ -1,11 +1,11 @@
 //! What a gossip machine is told at birth, and the limits it keeps.
 
 use protocol::event::Contact;
-use protocol::id::{ClusterId, Incarnation, NodeId};
+use protocol::id::{Incarnation, NodeId};
 use protocol::plan::Profile;
 use protocol::sign::Keypair;
 use protocol::time::Span;
-use protocol::trust::MemberCert;
+use protocol::trust::{MemberCert, Trust};
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
 
 /// Most members known at once, this node excluded.
@@ -47,10 +47,8 @@ pub struct Config {
     pub keypair: Keypair,
     /// This life.
     pub incarnation: Incarnation,
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// Public key of the cluster's issuing key.
-    pub issuer: NodeId,
+    /// Who may belong.
+    pub trust: Trust,
     /// This node's right to belong.
     pub cert: MemberCert,
     /// The issuing key, if this node has it: then it renews the certificates of all living members.
@@ -104,8 +102,7 @@ impl Config {
         Self {
             keypair,
             incarnation,
-            cluster: cert.cluster,
-            issuer,
+            trust: Trust::new(cert.cluster, issuer),
             cert,
             issuing: None,
             version: VERSION,

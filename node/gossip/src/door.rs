@@ -6,7 +6,7 @@ use protocol::event::{
 };
 use protocol::id::{Incarnation, NodeId};
 use protocol::plan::{Announcement, Profile};
-use protocol::trust::{MemberCert, UnixTime};
+use protocol::trust::{MemberCert, Trust, UnixTime};
 use protocol::wire::gossip::{Direct, Published};
 use protocol::wire::handshake::Mismatch;
 
@@ -57,6 +57,8 @@ pub enum In {
         /// Its last known addresses; a hint until it says so itself.
         contact: Contact,
     },
+    /// Who may belong has changed.
+    Trust(Box<Trust>),
     /// Answer to [`Out::CutSnapshot`].
     SnapshotCut {
         /// For whom.
@@ -201,6 +203,11 @@ pub enum Refused {
         "the peer has no valid membership certificate (field `cert`); check both clocks, or join it again"
     )]
     NotMember,
+    /// It would not enforce what the cluster has withdrawn.
+    #[error(
+        "the peer runs an older release, which cannot enforce removals and revocations; upgrade it"
+    )]
+    Outdated,
     /// No room.
     #[error("this node has reached its limit of cluster members")]
     Full,

@@ -260,8 +260,8 @@ impl Gossip {
                 self.probe_for(now, from, subject, nonce, out);
             }
             Direct::Hello(_) => {}
-            // The shell takes frames about records elsewhere.
-            Direct::Echo(_) | Direct::State(_) => self.counters.improper += 1,
+            // The shell takes frames about records and tenants elsewhere.
+            Direct::Echo(_) | Direct::State(_) | Direct::Tenants(_) => self.counters.improper += 1,
         }
     }
 
@@ -284,6 +284,7 @@ impl Gossip {
             }
             In::Admitted(cert) => self.admit(now, cert, Contact::default(), true, out),
             In::Known { cert, contact } => self.admit(now, cert, contact, false, out),
+            In::Trust(trust) => self.set_trust(*trust, out),
             In::SnapshotCut { to, snapshots } => self.snapshot_cut(to, snapshots),
             In::BucketsCut { to, buckets } => {
                 if let Some(buckets) = buckets {

@@ -9,7 +9,7 @@ use protocol::event::{Contact, Heartbeat, MemberState, MemberView, Seq};
 use protocol::id::{Incarnation, NodeId};
 use protocol::plan::Profile;
 use protocol::time::{Span, Time};
-use protocol::trust::{MemberCert, UnixTime};
+use protocol::trust::{MemberCert, Trust, UnixTime};
 use protocol::wire::gossip::Direct;
 use std::collections::BTreeSet;
 
@@ -151,7 +151,7 @@ impl Gossip {
         let fits = cert.labels.len() <= LIST_MAX
             && cert.labels.iter().all(|label| label.len() <= TEXT_MAX)
             && contact_fits(&contact);
-        if !fits || !cert.is_valid(&self.config.issuer, self.config.cluster, self.wall) {
+        if !fits || cert.expires < self.wall || !self.config.trust.accepts(&cert) {
             self.counters.certs_refused += 1;
             return false;
         }
@@ -190,6 +190,17 @@ impl Gossip {
         true
     }
 
+    pub(crate) fn set_trust(&mut self, trust: Trust, out: &mut Vec<Out>) {
+        let refused = self.members.iter().filter(|(node, member)| {
+            !trust.allows(node) || member.version.is_some_and(|it| it < trust.version_min)
+        });
+        let refused: Vec<NodeId> = refused.map(|(node, _)| *node).collect();
+        self.config.trust = trust;
+        for node in refused {
+            self.drop_member(&node, out);
+        }
+    }
+
     /// Removes a member altogether.
     pub(crate) fn drop_member(&mut self, node: &NodeId, out: &mut Vec<Out>) {
         let Some(mut member) = self.members.remove(node) else {
@@ -201,7 +212,8 @@ impl Gossip {
         if member.incarnation != Incarnation::default() && !member.forgotten {
             out.push(Out::Forget { node: *node, incarnation: member.incarnation });
         }
-        member.state = MemberState::Dead;
+        let for_good = self.config.trust.gone.contains(node);
+        member.state = if for_good { MemberState::Left } else { MemberState::Dead };
         out.push(Out::Member(Box::new(member.view())));
         out.push(Out::Disallow(*node));
     }

@@ -64,7 +64,7 @@ impl Gossip {
             version: self.config.version,
             version_min: VERSION_MIN,
             hash_version: HASH_VERSION,
-            cluster: self.config.cluster,
+            cluster: self.config.trust.cluster,
             node: self.node,
             incarnation: self.own.incarnation(),
             cert: self.config.cert.clone(),
@@ -150,8 +150,11 @@ impl Gossip {
             return Err(Refused::NotItself);
         }
         let version = self.hello().agree(hello)?;
+        if version < self.config.trust.version_min {
+            return Err(Refused::Outdated);
+        }
         // A member may show an expired certificate if it has missed the renewal.
-        let valid = hello.cert.is_genuine(&self.config.issuer, self.config.cluster)
+        let valid = self.config.trust.accepts(&hello.cert)
             && (self.wall <= hello.cert.expires || self.members.contains_key(&from));
         if !valid || !contact_fits(&hello.contact) {
             return Err(Refused::NotMember);

@@ -1,6 +1,7 @@
 //! Checkers: they see what goes in and out of the machines and what lies in memory and on disk, and
 //! know nothing of how the machines work. The first thing that is wrong ends the run.
 
+mod access;
 mod accounts;
 mod answers;
 mod attempts;
@@ -41,9 +42,9 @@ pub struct Violation {
 }
 
 /// Names of all checkers.
-pub const CHECKERS: [&str; 17] = [
+pub const CHECKERS: [&str; 18] = [
     "slots", "writes", "bytes", "answers", "accounts", "pins", "queue", "members", "disk", "index",
-    "leases", "liveness", "wire", "records", "attempts", "purges", "tables",
+    "leases", "liveness", "wire", "records", "attempts", "purges", "tables", "access",
 ];
 
 /// What a run measures.
@@ -79,6 +80,7 @@ pub(crate) struct Figures {
     pub(crate) credited: u64,
     pub(crate) overcredited: u64,
     pub(crate) purges_applied: u64,
+    pub(crate) orders_applied: u64,
     pub(crate) objects_read: u64,
     pub(crate) record_calls: u64,
     pub(crate) records_safe: u64,
@@ -112,6 +114,7 @@ pub(crate) struct Watch {
     writes: writes::Writes,
     pins: pins::Pins,
     pub(crate) purges: purges::Purges,
+    access: access::Withdrawals,
     queue: queue::Order,
     pub(crate) members: members::Lives,
     disk: disk::Disks,
@@ -133,6 +136,7 @@ impl Watch {
             writes: writes::Writes::default(),
             pins: pins::Pins::new(scenario),
             purges: purges::Purges::default(),
+            access: Default::default(),
             queue: queue::Order::new(scenario),
             members: members::Lives::default(),
             disk: disk::Disks::new(scenario),

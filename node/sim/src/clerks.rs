@@ -134,7 +134,7 @@ impl World {
         self.watch.figures.record_calls += 1;
         self.watch.records.begins(self.now, call, id, &wish);
         let input = match wish {
-            Wish::Put(value) => In::Put { call, id, value, ttl: TTL },
+            Wish::Put(value) => In::Put { call, id, value, ttl: TTL, group: call as u32 % 3 },
             Wish::Get => In::Get { call, id },
             Wish::Delete => In::Delete { call, id },
         };

@@ -17,7 +17,7 @@ use protocol::op::{EngineSpec, LeaseId, OpId, ReadId};
 use protocol::plan::{EngineProfile, Profile};
 use protocol::sign::Keypair;
 use protocol::time::{Span, Time};
-use protocol::trust::{MemberCert, UnixTime, cluster_of};
+use protocol::trust::{LABEL_ISSUER, MemberCert, UnixTime, cluster_of};
 use protocol::wire::handshake::{VERSION, VERSION_6, VERSION_MIN};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -180,11 +180,14 @@ pub(crate) fn issuer() -> Keypair {
     Keypair::from_seed(&[200; 32])
 }
 
-/// A member's certificate.
+/// A member's certificate. Three of four are issuers, and so is the stolen one.
 pub(crate) fn cert(keypair: &Keypair) -> MemberCert {
     let issuer = issuer();
     let cluster = cluster_of(&issuer.node());
-    MemberCert::issue(&issuer, cluster, keypair.node(), Vec::new(), UnixTime(WALL_START))
+    let [first, ..] = keypair.node().0;
+    let is_issuer = first % 4 > 0 || keypair.node() == crate::access::thief();
+    let labels = is_issuer.then(|| LABEL_ISSUER.into()).into_iter().collect();
+    MemberCert::issue(&issuer, cluster, keypair.node(), labels, UnixTime(WALL_START))
 }
 
 /// The namespace of prefix names that all engines share.

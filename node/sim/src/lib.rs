@@ -12,6 +12,7 @@
 //!
 //! A run has a safety phase, with faults, and a liveness phase, in which everything must come to rest.
 
+mod access;
 mod ask;
 mod blocks;
 mod bucket;

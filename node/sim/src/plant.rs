@@ -86,11 +86,15 @@ pub enum Plant {
     IgnoreMarks,
     /// A disk reports entries of the tables as durable that it never wrote.
     AckBatch,
+    /// A removed member is taken for another when it asks for the keys.
+    MistakeThief,
+    /// A restarted node has forgotten what was revoked.
+    ForgetOrders,
 }
 
 impl Plant {
     /// All of them.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 33] = [
         Self::SlotTwice,
         Self::OldGeneration,
         Self::NeverRelease,
@@ -122,6 +126,8 @@ impl Plant {
         Self::SkipShare,
         Self::IgnoreMarks,
         Self::AckBatch,
+        Self::MistakeThief,
+        Self::ForgetOrders,
     ];
 
     /// The checkers of which one must find it.
@@ -139,6 +145,7 @@ impl Plant {
             Self::BanEarly => &["answers"],
             Self::SkipPurge | Self::SkipShare | Self::IgnoreMarks => &["purges"],
             Self::AckBatch => &["tables"],
+            Self::MistakeThief | Self::ForgetOrders => &["access"],
             Self::Miscount => &["accounts"],
             Self::SkipDigest => &["bytes", "answers"],
             Self::TrustDram => &["bytes", "answers"],
@@ -198,6 +205,10 @@ impl Plant {
                 // Only the tables wait for the slow disk.
                 scenario.cluster.nvme_slots = 0;
                 scenario.faults.disk_slow = 0.3;
+            }
+            Self::MistakeThief | Self::ForgetOrders => {
+                scenario.faults.orders_per_minute = 900.0;
+                scenario.faults.crashes_per_minute = 40.0;
             }
             Self::Starve => {
                 scenario.nodes = 2;
@@ -294,6 +305,14 @@ impl World {
 
     pub(crate) fn plant_ignores_marks(&self) -> bool {
         self.planted.is(Plant::IgnoreMarks)
+    }
+
+    pub(crate) fn plant_mistakes_thief(&mut self) -> bool {
+        self.planted.strikes(Plant::MistakeThief, 3, 1000)
+    }
+
+    pub(crate) fn plant_forgets_orders(&mut self) -> bool {
+        self.planted.strikes(Plant::ForgetOrders, 1, 1000)
     }
 
     pub(crate) fn plant_skips_batch(&mut self) -> bool {

@@ -82,6 +82,7 @@ fn figures(world: &World) -> BTreeMap<String, f64> {
         ("false_deaths", f.false_deaths),
         ("false_removals", f.false_removals),
         ("purges_applied", f.purges_applied),
+        ("orders_applied", f.orders_applied),
         ("objects_read", f.objects_read),
         ("record_calls", f.record_calls),
         ("records_safe", f.records_safe),

@@ -1,5 +1,5 @@
 //! Drives the tables: purges at random nodes, their disks, and the calls between nodes. The machine runs only in
-//! scenarios with purges.
+//! scenarios with purges or orders.
 
 use crate::mail::{Event, Mail, Part, Timer};
 use crate::world::World;
@@ -24,6 +24,7 @@ pub(crate) const APPLIED: u64 = 1;
 pub(crate) struct Stored {
     pub(crate) entries: Vec<protocol::tables::Entry>,
     pub(crate) purges: PurgeLog,
+    secrets: Option<protocol::access::Secrets>,
 }
 
 /// The tables of a running process.
@@ -44,27 +45,30 @@ impl World {
 
     /// Comes before the disk is opened. Unlike a real node, this applies all purges again.
     pub(crate) fn start_tables(&mut self, h: usize) {
-        let wanted = self.scenario.faults.purges_per_minute > 0.0;
+        let faults = &self.scenario.faults;
+        let wanted = faults.purges_per_minute + faults.orders_per_minute > 0.0;
+        let forgets = self.plant_forgets_orders();
         let Some(host) = self.hosts.get_mut(h).filter(|host| wanted && host.version >= VERSION_6)
         else {
             return;
         };
-        let config = tables::Config {
-            keypair: host.keypair.clone(),
-            incarnation: host.incarnation,
-            version: host.version,
+        host.tables.entries.retain(|_| !forgets);
+        let (tombstones, Stored { entries, secrets, .. }) =
+            (host.tables.purges.after(0).to_vec(), &host.tables);
+        let stored = Batch {
+            entries: entries.clone(),
+            tombstones: tombstones.clone(),
+            secrets: secrets.clone(),
         };
-        let tombstones = host.tables.purges.after(0).to_vec();
-        let machine = Tables::new(
-            config,
-            Batch { entries: host.tables.entries.clone(), tombstones: tombstones.clone() },
-        );
+        let machine = crate::access::machine(&host.keypair, host.incarnation, host.version, stored);
         let (calls, asked, fetches) = Default::default();
         host.live
             .iter_mut()
             .next()
             .map(|live| live.tables.insert(Running { machine, calls, asked, fetches }));
         self.apply_purges(h, 0, tombstones);
+        self.watch_access(h, &[]);
+        self.pull(h, true);
     }
 
     /// Purges the only tenant. The tombstone's time is the simulator's.
@@ -100,6 +104,8 @@ impl World {
             match effect {
                 Out::Call(to, call) => self.call(h, to, &call),
                 Out::Reply(call, reply) => self.reply(h, call, &reply),
+                Out::Access(orders) => self.watch_access(h, &orders),
+                Out::Removed(_) => self.watch.found("access", h, "it was told that it is removed"),
                 Out::Store(batch) => {
                     let takes = self.write_time();
                     self.mail_after(h, takes, Mail::Batch(Box::new(batch)));
@@ -138,6 +144,7 @@ impl World {
         let lies = self.plant_skips_batch();
         if let Some(host) = self.hosts.get_mut(h).filter(|_| !lies) {
             host.tables.entries.extend(batch.entries);
+            host.tables.secrets = batch.secrets.or(host.tables.secrets.take());
             host.tables.purges.extend(batch.tombstones.iter().cloned());
         }
         self.watch.figures.purges_applied += batch.tombstones.len() as u64;

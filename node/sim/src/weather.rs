@@ -194,6 +194,7 @@ impl World {
         let (owed_bytes, draining) = (live.owed_bytes, live.drain.is_some());
         self.gossip_in(h, gossip::In::Report { engines, owed_bytes, blocks, draining });
         self.tell_ways(h);
+        self.pull(h, false);
         self.flush_disk(h);
         self.timer(h, REPORT_EVERY, Timer::Report);
     }
@@ -376,6 +377,7 @@ impl World {
         self.identity_weather();
         self.release_weather();
         self.purge_weather();
+        self.access_weather();
     }
 
     fn identity_weather(&mut self) {

@@ -56,6 +56,7 @@ pub(crate) struct World {
     pub(crate) clerks: Clerks,
     pub(crate) watch: Watch,
     pub(crate) planted: Planted,
+    pub(crate) thief: Option<tables::Tables>,
     pub(crate) central: Option<Central>,
     pub(crate) external: Option<Arc<dyn External>>,
     /// Delays inside nodes.
@@ -94,6 +95,7 @@ impl World {
             clerks: Clerks::new(scenario, seed),
             watch: Watch::new(scenario),
             planted,
+            thief: None,
             central: scenario.all_knowing.then(|| Central::new(scenario)),
             external: None,
             local: Dice::new(seed, "local delays"),

@@ -2,10 +2,10 @@
 
 use crate::actors::machine::Message;
 use crate::actors::messages::{
-    BlockMessage, FrontendMessage, GossipMessage, RecordsMessage, RouterMessage, TransferMessage,
+    BlockMessage, FrontendMessage, GossipCall, GossipMessage, RecordsMessage, RouterMessage,
+    TransferMessage,
 };
 use crate::cluster::network;
-use crate::config::GossipConfig;
 use ractor::ActorRef;
 use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc};
 use wiring::{Delivery, Effect, Input};
@@ -55,10 +55,14 @@ impl Dispatcher {
         }
     }
 
-    pub(crate) fn configure_gossip(&self, intervals: GossipConfig) {
+    pub(crate) fn to_gossip(&self, call: GossipCall) {
         if let Some(to) = self.mailboxes.get() {
-            let _ = to.gossip.cast(Message::Call(intervals));
+            let _ = to.gossip.cast(Message::Call(call));
         }
+    }
+
+    pub(crate) fn to_frontend(&self, message: FrontendMessage) {
+        drop(self.mailboxes.get().map(|to| to.frontend.cast(message)));
     }
 
     pub(crate) fn to_transfer_agent(&self, message: TransferMessage) {
@@ -90,9 +94,7 @@ impl Dispatcher {
                 Delivery::Fetch(op) => self.to_transfer_agent(TransferMessage::Fetch(op)),
                 Delivery::CancelFetch(op) => self.to_transfer_agent(TransferMessage::CancelFetch(op)),
                 Delivery::Upload(upload) => self.to_transfer_agent(TransferMessage::Upload(upload)),
-                Delivery::HandedOver => {
-                    drop(self.mailboxes.get().map(|to| to.frontend.cast(FrontendMessage::HandedOver)));
-                }
+                Delivery::HandedOver => self.to_frontend(FrontendMessage::HandedOver),
                 // Of gossip.
                 Delivery::Allow(_)
                 | Delivery::Disallow(_)

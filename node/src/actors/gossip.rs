@@ -2,10 +2,12 @@
 
 use crate::actors::dispatch::Dispatcher;
 use crate::actors::machine::{Driver, Message};
-use crate::actors::messages::{GossipMessage, MembershipEvent};
+use crate::actors::messages::{GossipCall, GossipMessage, MembershipEvent};
 use crate::clock::Clock;
 use crate::cluster::members::Members;
 use crate::cluster::network::{self, Command};
+use crate::tenants::Tenants;
+use protocol::wire::gossip::Direct;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +30,14 @@ pub(crate) struct State {
     pub(crate) membership: mpsc::UnboundedSender<MembershipEvent>,
 }
 
+impl State {
+    fn follow_trust(&mut self) {
+        self.gossip.machine.config_mut().issuing = self.members.issuing();
+        let trust = Box::new(self.members.standing.borrow().trust.clone());
+        self.gossip.input(gossip::In::Trust(trust));
+    }
+}
+
 impl Actor for Gossip {
     type Msg = GossipMessage;
     type State = State;
@@ -46,7 +56,8 @@ impl Actor for Gossip {
         me: ActorRef<Self::Msg>,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        state.dispatcher.connected().await;
+        state.members.caught_up.wait().await;
+        state.follow_trust();
         let wall_clock = || gossip::In::WallClock(Clock::unix());
         state.gossip.input(wall_clock());
         for known in
@@ -65,10 +76,12 @@ impl Actor for Gossip {
         message: Self::Msg,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        let State { gossip, dispatcher, membership, .. } = state;
-        if let Some(intervals) = gossip.handle(message) {
-            intervals.apply(gossip.machine.config_mut());
+        match state.gossip.handle(message) {
+            Some(GossipCall::Intervals(it)) => it.apply(state.gossip.machine.config_mut()),
+            Some(GossipCall::Trust) => state.follow_trust(),
+            None => {}
         }
+        let State { gossip, dispatcher, membership, .. } = state;
         dispatcher.dispatch(gossip.finish(&me).map(Effect::Gossip), |delivery| {
             drop(membership_event(dispatcher, delivery).map(|event| membership.send(event)));
         });
@@ -102,6 +115,7 @@ fn membership_event(dispatcher: &Dispatcher, delivery: Delivery) -> Option<Membe
 /// Passes what the network receives to the actor that it is for, each with a permit of that mailbox.
 pub(crate) async fn receive(
     dispatcher: Arc<Dispatcher>,
+    tenants: Arc<Tenants>,
     mut events: mpsc::Receiver<network::Event>,
 ) {
     let [gossip_mail, records_mail] =
@@ -115,6 +129,10 @@ pub(crate) async fn receive(
         let input = match event {
             network::Event::Connected(peer) => link(peer, true),
             network::Event::Disconnected(peer) => link(peer, false),
+            network::Event::Direct(from, Direct::Tenants(report)) => {
+                tenants.hear(from, *report);
+                continue;
+            }
             network::Event::Direct(from, frame) => wiring::hear(from, frame),
             network::Event::Published(from, frame) => {
                 Input::Gossip(gossip::In::Published { from, frame })

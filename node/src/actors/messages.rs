@@ -7,7 +7,7 @@ use protocol::block::StorageId;
 use protocol::disk::DiskEvent;
 use protocol::event::{Contact, MemberState, MemberView};
 use protocol::id::{Incarnation, NodeId};
-use protocol::kv::{Blocks, Call, Done, Order, Tombstone};
+use protocol::kv::{Blocks, Call, Done, Order};
 use protocol::op::{FetchOp, Grant, LeaseId, OpId, ReadId, Readable};
 use protocol::prompt::Refusal;
 use protocol::trust::MemberCert;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tiers::nvme::NvmeTier;
 use tokio::sync::oneshot::Sender as Reply;
 
-pub(crate) type GossipMessage = Message<gossip::In, GossipConfig>;
+pub(crate) type GossipMessage = Message<gossip::In, GossipCall>;
 pub(crate) type RouterMessage = Message<router::In, Infallible>;
 pub(crate) type BlockMessage = Message<kvstore::In, BlockCall>;
 pub(crate) type RecordsMessage = Message<state::In, RecordsCall>;
@@ -46,6 +46,12 @@ pub(crate) struct Routes {
     pub(crate) admin: Router,
     /// `/metrics` for everybody, and for admins only.
     pub(crate) metrics: [Router; 2],
+}
+
+pub(crate) enum GossipCall {
+    Intervals(GossipConfig),
+    /// The tables have changed who may belong, or the issuing key.
+    Trust,
 }
 
 pub(crate) enum BlockCall {
@@ -99,9 +105,9 @@ pub(crate) enum RecordsCall {
 
 pub(crate) enum TablesCall {
     /// An input that ends with [`tables::Out::Done`], given the number of its call.
-    Wait(Box<dyn FnOnce(u64) -> tables::In + Send>, Reply<Result<u64, String>>),
+    Wait(Box<dyn FnOnce(u64) -> tables::In + Send>, Reply<Result<u64, tables::Refusal>>),
     Asked(NodeId, Call, Reply<protocol::kv::Reply>),
-    Receipts(u64, Reply<Vec<(Tombstone, Vec<NodeId>)>>),
+    Read(Box<dyn FnOnce(&tables::Tables) + Send>),
 }
 
 /// What gossip has learnt about membership. The number of members bounds how many of these wait.

@@ -150,12 +150,13 @@ impl RecordsRef {
         key: RecordKey,
         value: Vec<u8>,
         ttl: Span,
+        group: u32,
     ) -> Result<Kept, StateError> {
         if value.len() > VALUE_MAX {
             return Err(StateError::TooLong(value.len()));
         }
         let id = RecordId { key, kind };
-        match self.call(move |call| In::Put { call, id, value, ttl }).await? {
+        match self.call(move |call| In::Put { call, id, value, ttl, group }).await? {
             Answer::Put(result) => result,
             Answer::Got(_) | Answer::Deleted(_) => Err(StateError::Stopped),
         }

@@ -3,15 +3,17 @@
 use crate::actors::machine::{Driver, Message};
 use crate::actors::messages::{TablesCall, TablesMessage};
 use crate::blocks::purges::Purges;
+use crate::cluster::enforcer::Enforcer;
 use crate::cluster::members::Members;
 use crate::cluster::peers::{Answers, Peers};
 use arc_swap::ArcSwap;
 use protocol::id::{Incarnation, NodeId};
 use protocol::kv::{Call, Reply, Tombstone};
+use protocol::tables::Pulled;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tables::{In, Out};
+use tables::{Command, In, Out, Refusal};
 use tokio::sync::oneshot;
 
 const STOPPED: &str = "the node is stopping";
@@ -26,16 +28,23 @@ pub(crate) struct State {
     pub(crate) current: Current,
     peers: Peers,
     purges: Arc<Purges>,
-    waiting: BTreeMap<u64, oneshot::Sender<Result<u64, String>>>,
+    enforcer: Enforcer,
+    waiting: BTreeMap<u64, oneshot::Sender<Result<u64, Refusal>>>,
     asking: BTreeMap<u64, oneshot::Sender<Reply>>,
     last_call: u64,
 }
 
 impl State {
-    pub(crate) fn new(tables: Driver<tables::Tables>, peers: Peers, purges: Arc<Purges>) -> Self {
+    pub(crate) fn new(
+        tables: Driver<tables::Tables>,
+        peers: Peers,
+        purges: Arc<Purges>,
+        enforcer: Enforcer,
+    ) -> Self {
+        enforcer.load(&tables.machine);
         let current = Arc::new(ArcSwap::from_pointee(tables.machine.current()));
         let (waiting, asking) = Default::default();
-        Self { tables, current, peers, purges, waiting, asking, last_call: 0 }
+        Self { tables, current, peers, purges, enforcer, waiting, asking, last_call: 0 }
     }
 
     fn call(&mut self, call: TablesCall) {
@@ -49,9 +58,7 @@ impl State {
                 self.asking.insert(self.last_call, caller);
                 self.tables.input(In::Asked(self.last_call, from, call));
             }
-            TablesCall::Receipts(count, caller) => {
-                drop(caller.send(self.tables.machine.receipts(count)));
-            }
+            TablesCall::Read(read) => read(&self.tables.machine),
         }
     }
 }
@@ -85,7 +92,7 @@ impl Actor for Tables {
         }
         // Before any purge reaches the block manager.
         state.current.store(Arc::new(state.tables.machine.current()));
-        for effect in state.tables.finish(&me) {
+        for effect in state.tables.finish(&me).collect::<Vec<_>>() {
             match effect {
                 Out::Call(to, call) => {
                     let peers = state.peers.clone();
@@ -95,6 +102,8 @@ impl Actor for Tables {
                     let purges = state.purges.clone();
                     answer_later(&me, async move { In::Stored(purges.store(batch).await) });
                 }
+                Out::Access(orders) => state.enforcer.apply(&state.tables.machine, &orders),
+                Out::Removed(by) => state.enforcer.removed(by),
                 Out::Reply(call, reply) => {
                     drop(state.asking.remove(&call).map(|it| it.send(reply)));
                 }
@@ -122,10 +131,31 @@ impl TablesRef {
         answer.await.ok()
     }
 
-    async fn wait(&self, input: impl FnOnce(u64) -> In + Send + 'static) -> Result<u64, String> {
+    async fn wait(&self, input: impl FnOnce(u64) -> In + Send + 'static) -> Result<u64, Refusal> {
         self.ask(|caller| TablesCall::Wait(Box::new(input), caller))
             .await
-            .unwrap_or_else(|| Err(STOPPED.into()))
+            .unwrap_or_else(|| Err(Refusal::Other(STOPPED.into())))
+    }
+
+    /// Reads the machine between two of its steps.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&tables::Tables) -> T + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let call = |caller: oneshot::Sender<T>| {
+            TablesCall::Read(Box::new(|it| drop(caller.send(read(it)))))
+        };
+        self.ask(call).await.ok_or_else(|| Refusal::Other(STOPPED.into()))
+    }
+
+    /// Returns when it is stored and in force here.
+    pub(crate) async fn command(&self, command: Command) -> Result<(), Refusal> {
+        self.wait(|call| In::Command(call, Box::new(command))).await.map(drop)
+    }
+
+    /// Stores the answers to a pull, and says whether they had news.
+    pub(crate) async fn pulled(&self, answers: Vec<(NodeId, Pulled)>) -> bool {
+        self.wait(|call| In::Pulled(call, answers)).await.is_ok_and(|news| news > 0)
     }
 
     pub(crate) fn member_changed(&self, node: NodeId, member: tables::Member) {
@@ -134,7 +164,7 @@ impl TablesRef {
 
     /// Returns how many blocks were removed here.
     pub(crate) async fn purge(&self, tombstone: Tombstone) -> Result<u64, String> {
-        self.wait(|call| In::Purge(call, tombstone)).await
+        self.wait(|call| In::Purge(call, tombstone)).await.map_err(|why| why.to_string())
     }
 
     /// Makes sure that a member has applied all purges that this node knows.
@@ -146,15 +176,23 @@ impl TablesRef {
         if (**self.current.load()).as_ref().is_none_or(is_current) {
             return Ok(());
         }
-        self.wait(move |call| In::Share(call, member)).await.map(drop)
+        self.share_all(member).await
     }
 
+    async fn share_all(&self, member: NodeId) -> Result<(), String> {
+        self.wait(move |call| In::Share(call, member))
+            .await
+            .map(drop)
+            .map_err(|why| why.to_string())
+    }
+
+    /// Which members have applied all that this node knows.
     pub(crate) async fn share_with_all(&self) -> Answers<()> {
-        let one = async |member| (member, self.share(member).await);
+        let one = async |member| (member, self.share_all(member).await);
         futures::future::join_all(self.members.others().into_iter().map(one)).await
     }
 
-    /// Waits a moment for the entries that this node has missed.
+    /// Waits a moment for the purges that this node has missed; members of an older release answer no pull.
     pub(crate) async fn catch_up(&self) {
         if !self.members.others().is_empty() {
             let _ = self.wait(In::CatchUp).await;
@@ -166,10 +204,5 @@ impl TablesRef {
         self.ask(|caller| TablesCall::Asked(from, call, caller))
             .await
             .unwrap_or_else(|| Reply::Failed(STOPPED.into()))
-    }
-
-    /// See [`tables::Tables::receipts`].
-    pub(crate) async fn receipts(&self, count: u64) -> Vec<(Tombstone, Vec<NodeId>)> {
-        self.ask(|caller| TablesCall::Receipts(count, caller)).await.unwrap_or_default()
     }
 }

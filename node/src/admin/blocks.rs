@@ -1,16 +1,16 @@
 //! `/admin/v1/blocks`, `purges` and `retention`: the blocks of the whole cluster.
 
+use crate::actors::records::RecordsRef;
 use crate::actors::tables::TablesRef;
 use crate::admin::guard::{Answer, Problem};
 use crate::admin::types::{
-    BlockList, BlockRow, CLASSES, Pending, Pinned, Receipt, Receipts, RetentionReport,
+    BlockList, BlockRow, CLASSES, Pending, Pinned, Receipt, Receipts, RetentionReport, Selection,
     TenantRetention, Which, tier_name,
 };
 use crate::blocks::bucket::Bucket;
 use crate::blocks::orders::Orders;
 use crate::clock::Clock;
 use crate::cluster::peers::Answers;
-use crate::config::LiveConfig;
 use crate::events::{Event, Events};
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, Uri};
@@ -29,7 +29,8 @@ pub(crate) struct BlockRoutes {
     pub(crate) tables: TablesRef,
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) events: Events,
-    pub(crate) config: LiveConfig,
+    pub(crate) keys: Arc<frontend::Keys>,
+    pub(crate) records: RecordsRef,
 }
 
 type Parts = State<Arc<BlockRoutes>>;
@@ -52,7 +53,7 @@ impl BlockRoutes {
                 Err("a tenant's name has 1 to 64 characters")
             }
             Some(name) => Ok(TenantId(name.clone())),
-            None if self.config.load().http.keys.is_some() => {
+            None if self.keys.are_required() => {
                 Err("this node has API keys, so name the tenant too")
             }
             None => Ok(TenantId::local()),
@@ -118,6 +119,27 @@ impl BlockRoutes {
             .filter(|it| members.view_of(it, external) == Some(true))
             .map(|it| it.to_string())
             .collect()
+    }
+
+    /// A purge of a mistyped name is confirmed like any other.
+    async fn unknown_tenant(&self, blocks: &Blocks) -> Option<String> {
+        let tenant = Selection::from(blocks).tenant.filter(|it| self.keys.lacks(it))?;
+        let answers = self.orders.to_all(&Order::List(Some(Blocks::Tenant(tenant.clone())))).await;
+        let has_blocks =
+            answered(&answers).flat_map(|(_, done)| &done.rows).any(|row| row.blocks > 0);
+        (!has_blocks).then(|| {
+            format!("the tenant {:?} has no key and no blocks; check its spelling", tenant.0)
+        })
+    }
+
+    /// Stored responses are sealed under names that only their ids give. In a small cluster every node has all.
+    async fn stored_responses(&self, blocks: &Blocks) -> Option<String> {
+        let (held, _) = self.records.stats().await?;
+        let may_exist =
+            held.records > 0 || self.orders.peers.members.others().len() >= state::config::OWNERS;
+        (may_exist && !matches!(blocks, Blocks::Producer(_))).then(|| {
+            "stored responses; each stays until DELETE /v1/responses/ID or the end of http.responses_h".into()
+        })
     }
 
     /// `answers` are those of the other members to the latest exchange of purges.
@@ -202,6 +224,7 @@ async fn purge(State(parts): Parts, uri: Uri, Json(which): Json<Which>) -> Answe
         parts.named(&which)?,
         Clock::unix().0,
     );
+    let warnings = parts.unknown_tenant(&tombstone.blocks).await.into_iter().collect();
     let removed = parts.tables.purge(tombstone.clone()).await.map_err(failed)?;
     parts.bucket.iter().for_each(|bucket| bucket.purged.notify_one());
     let receipt =
@@ -209,6 +232,8 @@ async fn purge(State(parts): Parts, uri: Uri, Json(which): Json<Which>) -> Answe
     let receipt = Receipt {
         blocks_here: Some(removed),
         guest_engines: Some(parts.guest_engines()),
+        not_covered: parts.stored_responses(&tombstone.blocks).await.into_iter().collect(),
+        warnings,
         ..receipt
     };
     parts.events.publish(Event::PurgeReceipt(receipt.clone()));
@@ -221,7 +246,16 @@ async fn purges(State(parts): Parts) -> Json<Receipts> {
     let receipt = |(tombstone, confirmed): &(Tombstone, Vec<NodeId>)| {
         parts.receipt(tombstone, &answers, |member, _| confirmed.contains(member))
     };
-    Json(Receipts { purges: parts.tables.receipts(1000).await.iter().map(receipt).collect() })
+    Json(Receipts {
+        purges: parts
+            .tables
+            .read(|it| it.receipts(1000))
+            .await
+            .unwrap_or_default()
+            .iter()
+            .map(receipt)
+            .collect(),
+    })
 }
 
 /// For each tenant with a `max_age` on some node: whether every copy of its blocks ends within that.

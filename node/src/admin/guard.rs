@@ -1,5 +1,6 @@
 //! What all admin routes share: who may call them, how a body is read, and the form of errors.
 
+use crate::clock::Clock;
 use crate::config::LiveConfig;
 use crate::events::{Event, Events};
 use crate::http::access::is_local_program;
@@ -9,14 +10,21 @@ use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use common::files;
+use protocol::access::{Role, key_digest, key_id};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// A change is answered when it is in the audit log, or after this time.
+const AUDIT_WITHIN: Duration = Duration::from_secs(1);
 
 pub(crate) struct Guard {
     /// The hash of the admin key. Hashes compare in constant time.
     pub(crate) key: blake3::Hash,
+    pub(crate) keys: Arc<frontend::Keys>,
     pub(crate) events: Events,
+    pub(crate) audit: Arc<audit::Audit>,
 }
 
 /// A request that cannot be carried out.
@@ -24,9 +32,21 @@ pub(crate) struct Problem(pub(crate) StatusCode, pub(crate) String);
 
 pub(crate) type Answer<T> = Result<Json<T>, Problem>;
 
-impl<T: Into<String>> From<T> for Problem {
-    fn from(why: T) -> Self {
-        Self(StatusCode::BAD_REQUEST, why.into())
+impl From<String> for Problem {
+    fn from(why: String) -> Self {
+        Self(StatusCode::BAD_REQUEST, why)
+    }
+}
+
+impl From<&str> for Problem {
+    fn from(why: &str) -> Self {
+        why.to_owned().into()
+    }
+}
+
+impl From<tables::Refusal> for Problem {
+    fn from(refusal: tables::Refusal) -> Self {
+        Self(StatusCode::CONFLICT, refusal.to_string())
     }
 }
 
@@ -65,7 +85,7 @@ async fn as_json(response: Response) -> Response {
     problem(status, String::from_utf8_lossy(&text))
 }
 
-/// Lets loopback callers pass, and those with the admin key.
+/// Lets loopback callers pass, and those with the admin key or a key of the right role.
 pub(crate) async fn guard(
     State(guard): State<Arc<Guard>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -82,19 +102,28 @@ pub(crate) async fn guard(
         })
         .filter(|key| !key.is_empty());
     let local = is_local_program(&peer, request.headers());
-    if local || key.is_some_and(|key| blake3::hash(key.as_bytes()) == guard.key) {
+    let of_cluster = key.filter(|key| match guard.keys.role(key, Clock::unix()) {
+        Some(Role::Metrics) => request.uri().path() == "/metrics",
+        role => role == Some(Role::Admin),
+    });
+    if local
+        || of_cluster.is_some()
+        || key.is_some_and(|key| blake3::hash(key.as_bytes()) == guard.key)
+    {
+        let key = of_cluster.map(|key| key_id(&key_digest(key)));
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let response = next.run(request).await;
         if method != Method::GET && !path.ends_with("explain") {
             let (method, status) = (method.to_string(), response.status().as_u16());
-            guard.events.publish(Event::Admin { method, path, from: peer.ip(), status });
+            guard.events.publish(Event::Admin { method, path, from: peer.ip(), key, status });
+            let _ = tokio::time::timeout(AUDIT_WITHIN, guard.audit.flush()).await;
         }
         return response;
     }
     problem(
         StatusCode::FORBIDDEN,
         "this endpoint needs a direct loopback connection (no proxy) or the node's admin key \
-         (Authorization: Bearer …; the key is in DATA_DIR/admin-key)",
+         (Authorization: Bearer …; the key is in DATA_DIR/admin-key), or a key of `dynamo-node keys add --role`",
     )
 }
 

@@ -4,10 +4,9 @@ use crate::actors::messages::{FrontendMessage, Routes};
 use crate::admin::blocks::BlockRoutes;
 use crate::admin::guard::{self, Answer, Guard, Problem};
 use crate::admin::status::Sources;
-use crate::admin::types::{Reloaded, Ticket, Token, TokenRequest};
-use crate::admin::{blocks, explain, metrics, status, usage};
+use crate::admin::types::{Reloaded, Ticket};
+use crate::admin::{blocks, explain, keys, members, metrics, status, usage};
 use crate::blocks::removals::Removals;
-use crate::cluster::admission::issue_token;
 use crate::cluster::members::Members;
 use crate::outdated::Outdated;
 use crate::requests::view::View;
@@ -21,6 +20,7 @@ use common::CliError;
 use ractor::ActorRef;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
@@ -41,28 +41,35 @@ pub(crate) struct Parts {
 pub(crate) fn routes(parts: Parts) -> Routes {
     let Parts { admin_key, view, audit: log, removals, frontend, reloads, outdated } = parts;
     let (requests, records) = (view.requests.clone(), view.records.clone());
-    let guard = Guard { key: blake3::hash(admin_key.as_bytes()), events: requests.events.clone() };
+    let guard = Guard {
+        key: blake3::hash(admin_key.as_bytes()),
+        keys: requests.tenants.keys.clone(),
+        events: requests.events.clone(),
+        audit: log.clone(),
+    };
     let guard = from_fn_with_state(Arc::new(guard), guard::guard);
     let blocks = BlockRoutes {
         orders: requests.orders.clone(),
         tables: requests.tables.clone(),
         bucket: requests.local.bucket.clone(),
         events: requests.events.clone(),
-        config: requests.config.clone(),
+        keys: requests.tenants.keys.clone(),
+        records: records.clone(),
     };
     let sources = Arc::new(Sources { requests, records, audit: log, outdated });
     let members = &sources.requests.local.members;
     let admin = Router::new()
         .route("/admin/v1/status", get(status::serve).with_state(sources.clone()))
         .route("/admin/v1/ticket", get(ticket).with_state(members.clone()))
-        .route("/admin/v1/token", post(token).with_state(members.clone()))
         .route("/admin/v1/route/explain", post(explain::serve).with_state(view.clone()))
         .route("/admin/v1/drain", post(drain).delete(cancel_drain).with_state(frontend.clone()))
-        .route("/admin/v1/leave", post(leave).with_state(frontend))
+        .route("/admin/v1/leave", post(leave).with_state((frontend, members.clone())))
         .route("/admin/v1/reload", post(reload).with_state(reloads))
         .route("/admin/v1/audit", get(audit).with_state((sources.audit.clone(), removals)))
         .route("/admin/v1/usage", get(usage::serve).with_state(sources.requests.usage.clone()))
         .merge(blocks::routes(blocks))
+        .merge(members::routes(sources.requests.tables.clone()))
+        .merge(keys::routes(sources.requests.clone()))
         .route_layer(DefaultBodyLimit::disable())
         .route_layer(from_fn_with_state(sources.requests.config.clone(), guard::read_body))
         .route_layer(guard.clone());
@@ -89,21 +96,10 @@ async fn audit(
 
 /// A ticket holds nothing secret.
 async fn ticket(State(members): State<Arc<Members>>) -> Json<Ticket> {
-    let (membership, addresses) = (members.membership(), members.contact.cluster.join(","));
+    let (standing, addresses) = (members.standing.borrow(), members.contact.cluster.join(","));
     Json(Ticket {
-        ticket: format!("dnt1-{}-{}@{addresses}", membership.cluster(), membership.issuer),
+        ticket: format!("dnt1-{}-{}@{addresses}", standing.trust.cluster, standing.secrets.key),
     })
-}
-
-async fn token(
-    State(members): State<Arc<Members>>,
-    Json(wanted): Json<TokenRequest>,
-) -> Answer<Token> {
-    let addresses = members.contact.cluster.clone();
-    match issue_token(&members.membership(), addresses, wanted.hours, wanted.uses, wanted.issuer) {
-        Ok(token) => Ok(Json(Token { token: token.to_string() })),
-        Err(error) => Err(Problem(StatusCode::CONFLICT, error.to_string())),
-    }
 }
 
 #[derive(Serialize)]
@@ -136,9 +132,21 @@ struct Leaving {
     leaving: bool,
 }
 
-async fn leave(State(frontend): State<ActorRef<FrontendMessage>>) -> Json<Leaving> {
+async fn leave(
+    State((frontend, members)): State<(ActorRef<FrontendMessage>, Arc<Members>)>,
+) -> Answer<Leaving> {
+    let mut others = members.issuers();
+    if others.remove(&members.id) == Some(true)
+        && !others.is_empty()
+        && !others.values().any(|it| *it)
+    {
+        let why = "this node is the last issuer, and without one the members' certificates expire within a week; \
+                   first join a node with a token of `dynamo-node token --issuer`, or remove the other members";
+        return Err(Problem(StatusCode::CONFLICT, why.into()));
+    }
+    members.leaves.store(true, Ordering::Relaxed);
     let _ = frontend.cast(FrontendMessage::Leave { for_good: true });
-    Json(Leaving { leaving: true })
+    Ok(Json(Leaving { leaving: true }))
 }
 
 async fn reload(State(reloads): State<mpsc::Sender<ReloadCall>>) -> Answer<Reloaded> {

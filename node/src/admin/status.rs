@@ -156,8 +156,13 @@ fn records((held, _): (state::Stats, state::Counters)) -> types::Records {
 }
 
 pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
-    let (nvme, records) =
-        (sources.disk().await.map(nvme), sources.records.stats().await.map(records));
+    let (nvme, stats) = (sources.disk().await.map(nvme), sources.records.stats().await);
+    let displaced = stats.as_ref().map(|(held, _)| held.displaced).filter(|it| *it > 0).map(|count| {
+        format!(
+            "{count} records of stored responses were dropped for room since the start, from the largest tenants; \
+             raise http.responses_mib or lower http.responses_h"
+        )
+    });
     let Local { members, engines, context, pools, bucket, drain, .. } = &*sources.requests.local;
     let (paths, index, reach) =
         (sources.requests.transfer.paths(), context.index.stats(), members.reach.read().clone());
@@ -183,6 +188,9 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
             .chain(all.values().flat_map(|engine| engine.warnings(pools)))
             .chain(sources.outdated.all().filter_map(|(_, warning)| warning))
             .chain(failures)
+            .chain(members.standing.borrow().warnings.clone())
+            .chain(sources.requests.tenants.key_file_warning())
+            .chain(displaced)
             .collect(),
         wire: Some(types::Wire {
             version: VERSION,
@@ -197,7 +205,7 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
             .then_some(types::Remaining { running: work.attempts, relaying: work.earlier }),
         nvme,
         bucket,
-        records,
+        records: stats.map(records),
         index: types::Index {
             entries: index.entries,
             bytes: index.bytes,

@@ -182,6 +182,73 @@ responses! {
 
     struct Token {
         token: String,
+        serial: String,
+    }
+
+    /// The result of a change of access.
+    struct Changed {
+        /// The member, token, key or tenant.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        id: Option<String>,
+        /// A new API key. It is kept nowhere.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        key: Option<String>,
+        confirmed: Vec<String>,
+        pending: Vec<Pending>,
+        warnings: Vec<String>,
+    }
+
+    struct NodeList {
+        nodes: Vec<NodeRow>,
+    }
+
+    struct NodeRow {
+        id: String,
+        /// As in `status`, or `expired` or `removed`.
+        state: String,
+        issuer: bool,
+        address: Option<String>,
+    }
+
+    struct TokenList {
+        tokens: Vec<TokenRow>,
+    }
+
+    struct TokenRow {
+        serial: String,
+        /// `valid`, `revoked`, `expired` or `used up`.
+        state: String,
+        expires: String,
+        uses: u32,
+        issuer: bool,
+        admitted: Vec<String>,
+    }
+
+    struct KeyList {
+        keys: Vec<KeyRow>,
+    }
+
+    struct KeyRow {
+        id: String,
+        /// `valid`, `revoked` or `expired`.
+        state: String,
+        role: String,
+        tenant: Option<String>,
+        name: String,
+        expires: Option<String>,
+        models: Vec<String>,
+        /// `cluster`, or `file` for the key file of the node that was asked.
+        source: String,
+    }
+
+    struct TenantList {
+        tenants: Vec<TenantRow>,
+    }
+
+    struct TenantRow {
+        name: String,
+        #[serde(flatten)]
+        settings: BTreeMap<String, i64>,
     }
 
     /// A member that gave no answer.
@@ -250,6 +317,10 @@ responses! {
         pending: Vec<Pending>,
         #[serde(skip_serializing_if = "Option::is_none")]
         guest_engines: Option<Vec<String>>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        not_covered: Vec<String>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        warnings: Vec<String>,
     }
 
     struct Receipts {
@@ -274,6 +345,8 @@ responses! {
 
     struct UsageReport {
         usage: Vec<UsageRow>,
+        /// So many members are pending that they may have all copies of some counts.
+        incomplete: bool,
         pending: Vec<Pending>,
     }
 
@@ -281,6 +354,9 @@ responses! {
         day: String,
         tenant: String,
         key: String,
+        /// Empty for what an older release has counted.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        model: Option<String>,
         requests: u64,
         prompt_tokens: u64,
         cached_tokens: u64,
@@ -295,6 +371,44 @@ pub(crate) struct TokenRequest {
     pub(crate) hours: u64,
     pub(crate) uses: u32,
     pub(crate) issuer: bool,
+}
+
+/// Names a member, a token or a key.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Named {
+    pub(crate) id: String,
+}
+
+/// What an API key opens.
+#[derive(clap::ValueEnum, Serialize, Deserialize, Clone, Copy, PartialEq, Debug, Default)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum KeyRole {
+    /// The API, as a tenant.
+    #[default]
+    Use,
+    /// /metrics.
+    Metrics,
+    /// The admin routes and /metrics, on every node.
+    Admin,
+}
+
+#[derive(Serialize, Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct KeyRequest {
+    pub(crate) tenant: Option<String>,
+    pub(crate) role: KeyRole,
+    pub(crate) name: String,
+    pub(crate) expires_s: Option<u64>,
+    pub(crate) models: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TenantRequest {
+    pub(crate) name: String,
+    /// `null` clears one.
+    #[serde(flatten)]
+    pub(crate) settings: BTreeMap<String, Option<i64>>,
 }
 
 /// Which blocks.
@@ -364,7 +478,7 @@ impl From<&Tombstone> for Purge {
 }
 
 impl UsageReport {
-    pub(crate) const COLUMNS: [&str; 8] = [
+    const COLUMNS: [&str; 8] = [
         "day",
         "tenant",
         "key",
@@ -374,6 +488,11 @@ impl UsageReport {
         "computed_tokens",
         "generated_tokens",
     ];
+
+    pub(crate) fn columns(&self) -> Vec<&str> {
+        let model = self.usage.iter().any(|it| it.model.is_some()).then_some("model");
+        Self::COLUMNS.into_iter().chain(model).collect()
+    }
 
     pub(crate) fn rows(&self) -> impl Iterator<Item = Vec<String>> {
         self.usage.iter().map(|it| {
@@ -388,16 +507,24 @@ impl UsageReport {
                 .into_iter()
                 .cloned()
                 .chain(counts.map(|count| count.to_string()))
+                .chain(it.model.clone())
                 .collect()
         })
     }
 
-    /// Names of tenants and keys need no quotes. A spreadsheet would take a leading `-` for a formula.
+    /// A spreadsheet would take a leading `-` for a formula.
     pub(crate) fn csv(&self) -> String {
-        let plain = |cell: String| {
-            if cell.starts_with(['-', '=', '+', '@']) { format!("'{cell}") } else { cell }
+        let plain = |mut cell: String| {
+            if cell.starts_with(['-', '=', '+', '@']) {
+                cell.insert(0, '\'');
+            }
+            if cell.contains([',', '"', '\n', '\r']) {
+                format!("\"{}\"", cell.replace('"', "\"\""))
+            } else {
+                cell
+            }
         };
         let rows = self.rows().map(|row| row.into_iter().map(plain).collect::<Vec<_>>().join(","));
-        [Self::COLUMNS.join(",")].into_iter().chain(rows).collect::<Vec<_>>().join("\n")
+        [self.columns().join(",")].into_iter().chain(rows).collect::<Vec<_>>().join("\n")
     }
 }

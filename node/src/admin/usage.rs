@@ -2,7 +2,7 @@
 
 use crate::admin::guard::Problem;
 use crate::admin::types::{Pending, UsageReport, UsageRow};
-use crate::usage::Accounting;
+use crate::usage::{Accounting, COPIES, key_and_model};
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::header;
@@ -19,6 +19,7 @@ pub(crate) struct Wanted {
     from: Option<String>,
     to: Option<String>,
     format: Option<String>,
+    by: Option<String>,
 }
 
 fn day(text: Option<&str>, default: u32) -> Result<u32, String> {
@@ -37,24 +38,45 @@ pub(crate) async fn serve(
     }
     let ((rows, answers), mut sums) =
         (usage.gather(from, to).await, BTreeMap::<_, [u64; 4]>::new());
-    for (key, counts) in rows {
-        let sum = sums.entry((key.day, key.tenant, key.key)).or_default();
-        *sum = std::array::from_fn(|at| sum[at].saturating_add(counts[at]));
-    }
-    let rows =
-        sums.into_iter().map(|((day, tenant, key), [requests, cached, computed, generated])| {
-            UsageRow {
-                day: audit::time(u64::from(day) * 86_400_000)[..10].into(),
-                tenant: tenant.0,
-                key,
-                requests,
-                prompt_tokens: cached.saturating_add(computed),
-                cached_tokens: cached,
-                computed_tokens: computed,
-                generated_tokens: generated,
+    let by_model = match wanted.by.as_deref() {
+        None => false,
+        Some("model") => true,
+        Some(_) => return Err("`by` must be model".into()),
+    };
+    // A total comes before the rows of its models. What they leave of it was counted by an older release.
+    for (row, counts) in &rows {
+        let (key, model) = key_and_model(row);
+        let mut add = |model: &str, how: fn(u64, u64) -> u64| {
+            let sum = sums
+                .entry((row.day, &row.tenant, key, by_model.then(|| model.to_owned())))
+                .or_default();
+            *sum = std::array::from_fn(|at| how(sum[at], counts[at]));
+        };
+        match model {
+            None => add("", u64::saturating_add),
+            Some(model) if by_model => {
+                add(model, u64::saturating_add);
+                add("", u64::saturating_sub);
             }
-        });
-    let report = UsageReport { usage: rows.collect(), pending: Pending::of(&answers) };
+            Some(_) => {}
+        }
+    }
+    sums.retain(|_, [requests, ..]| !by_model || *requests > 0);
+    let rows = sums.into_iter().map(
+        |((day, tenant, key, model), [requests, cached, computed, generated])| UsageRow {
+            day: audit::time(u64::from(day) * 86_400_000)[..10].into(),
+            tenant: tenant.0.clone(),
+            key: key.into(),
+            model,
+            requests,
+            prompt_tokens: cached.saturating_add(computed),
+            cached_tokens: cached,
+            computed_tokens: computed,
+            generated_tokens: generated,
+        },
+    );
+    let pending = Pending::of(&answers);
+    let report = UsageReport { usage: rows.collect(), incomplete: pending.len() > COPIES, pending };
     match wanted.format.as_deref() {
         None | Some("json") => Ok(Json(report).into_response()),
         Some("csv") => {

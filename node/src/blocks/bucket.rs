@@ -39,8 +39,8 @@ impl bucket::Cluster for Cluster {
 
     /// Peers take no block from a producer that is gone, so this node signs those.
     fn vouch(&self, key: BlockKey, signed: SignedDigest) -> SignedDigest {
-        let Members { roster, keypair, incarnation, .. } = &*self.members;
-        match roster.is_member(&signed.producer, Clock::unix()) {
+        let Members { keypair, incarnation, .. } = &*self.members;
+        match self.members.is_member(&signed.producer) {
             true => signed,
             false => SignedDigest::sign(keypair, *incarnation, key, signed.digest),
         }

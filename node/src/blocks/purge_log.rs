@@ -4,15 +4,17 @@ use crate::database::{database_error, get, put};
 use common::CliError;
 use parking_lot::{Mutex, MutexGuard};
 use protocol::kv::{Blocks, Tombstone};
-use protocol::tables::Entry;
 use protocol::wire::encode;
+use serde::de::DeserializeOwned;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tables::Batch;
 use tiers::Records;
 use tiers::nvme::NvmeTier;
 
 pub(crate) struct PurgeLog {
     records: Arc<Records>,
+    entries: AtomicU64,
     purges: Mutex<tables::PurgeLog>,
 }
 
@@ -21,27 +23,22 @@ fn folder(tier: &NvmeTier) -> [u8; 32] {
     blake3::hash(tier.dir().as_os_str().as_encoded_bytes()).into()
 }
 
-/// Sorts each author's entries by their numbers.
-fn entry_key(Entry { author, number, .. }: &Entry) -> Vec<u8> {
-    let numbers =
-        [author.incarnation.counter, author.incarnation.nonce, *number].map(u64::to_be_bytes);
-    [author.node.0.as_slice(), numbers.as_flattened()].concat()
+fn numbered<T: DeserializeOwned>(records: &Records, kind: &str) -> Result<Vec<T>, CliError> {
+    (0u64..).map_while(|at| get(records, kind, &at.to_be_bytes()).transpose()).collect()
 }
 
 impl PurgeLog {
     /// Also returns all that is stored.
     pub(crate) fn load(records: Arc<Records>) -> Result<(Self, Batch), CliError> {
-        let (mut stored, mut purges) = (Batch::default(), tables::PurgeLog::default());
-        while let Some(tombstone) =
-            get(&records, "tombstone", &(stored.tombstones.len() as u64).to_be_bytes())?
-        {
-            stored.tombstones.push(tombstone);
-        }
-        for key in records.keys("entry").map_err(database_error)? {
-            stored.entries.extend(get::<Entry>(&records, "entry", &key)?);
-        }
+        let stored = Batch {
+            entries: numbered(&records, "entry")?,
+            tombstones: numbered(&records, "tombstone")?,
+            secrets: get(&records, "cluster", b"secrets")?,
+        };
+        let (entries, mut purges) =
+            ((stored.entries.len() as u64).into(), tables::PurgeLog::default());
         purges.extend(stored.tombstones.iter().cloned());
-        Ok((Self { records, purges: purges.into() }, stored))
+        Ok((Self { records, entries, purges: purges.into() }, stored))
     }
 
     pub(crate) fn purges(&self) -> MutexGuard<'_, tables::PurgeLog> {
@@ -59,12 +56,16 @@ impl PurgeLog {
         let tombstones = (self.count()..)
             .zip(&new)
             .map(|(at, it)| ("tombstone", at.to_be_bytes().to_vec(), encode(it)));
-        let entries = batch.entries.iter().map(|it| ("entry", entry_key(it), encode(it)));
+        let entries = (self.entries.load(Ordering::Relaxed)..).zip(&batch.entries);
+        let entries = entries.map(|(at, it)| ("entry", at.to_be_bytes().to_vec(), encode(it)));
+        let secrets = batch.secrets.iter().map(|it| ("cluster", b"secrets".to_vec(), encode(it)));
         let records = tombstones
             .chain(entries)
+            .chain(secrets)
             .map(|(kind, key, value)| value.map(|it| (kind, key, Some(it))));
         let records: Vec<_> = records.collect::<Result<_, _>>().map_err(database_error)?;
         self.records.apply_all(records).map_err(database_error)?;
+        self.entries.fetch_add(batch.entries.len() as u64, Ordering::Relaxed);
         self.purges().extend(new);
         Ok(())
     }

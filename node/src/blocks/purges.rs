@@ -21,6 +21,8 @@ pub(crate) struct Purges {
     applying: tokio::sync::Mutex<()>,
     block_manager: BlockManagerRef,
     events: Events,
+    /// The other parts that keep prompts.
+    pub(crate) keepers: parking_lot::Mutex<Vec<frontend::Forget>>,
 }
 
 impl Purges {
@@ -30,12 +32,18 @@ impl Purges {
             blocks: Vec::new(),
             tombstones: log.count(),
         });
-        Self { log, applying: Default::default(), block_manager, events }
+        Self {
+            log,
+            applying: Default::default(),
+            block_manager,
+            events,
+            keepers: Default::default(),
+        }
     }
 
     /// Stores a batch of the tables and applies its purges; returns how many blocks were removed.
     pub(crate) async fn store(&self, batch: Batch) -> Result<u64, String> {
-        let Self { log, applying, block_manager, events } = self;
+        let Self { log, applying, block_manager, events, keepers } = self;
         let _one = applying.lock().await;
         tokio::task::block_in_place(|| log.append(&batch))
             .map_err(|error| error.message().to_owned())?;
@@ -43,6 +51,7 @@ impl Purges {
             return Ok(0);
         }
         batch.tombstones.iter().for_each(|it| events.publish(Event::Purge(it.into())));
+        keepers.lock().retain(|forget| batch.tombstones.iter().all(|it| forget(&it.blocks)));
         let blocks = batch.tombstones.into_iter().map(|it| it.blocks).collect();
         let done =
             block_manager.carry_out(|reply| BlockCall::Purge(blocks, log.count(), reply)).await?;

@@ -66,15 +66,35 @@ pub(crate) enum Command {
     /// Move a node's work to the others and wait until it has none. It keeps running and lending its
     /// cache until it is stopped.
     Drain(DrainArgs),
-    /// Make a node drain, leave the cluster and stop.
+    /// Make a node drain, leave the cluster for good and stop.
     Leave(ClientArgs),
     /// Make a node read its configuration file again: it adds, changes and removes engines, applies the other
     /// settings, and names those that need a restart. SIGHUP does the same.
     Reload(StatusArgs),
     /// Print a ticket: addresses, cluster and issuer, nothing secret.
     Ticket(ClientArgs),
-    /// Make a join token and write it to a file (mode 0600).
-    Token(TokenArgs),
+    /// Make a join token and write it to a file (mode 0600); list and revoke tokens.
+    Token(crate::cli::members::TokenArgs),
+    /// List the members, and remove dead or stolen ones.
+    Nodes {
+        /// What to do.
+        #[command(subcommand)]
+        command: crate::cli::members::Nodes,
+    },
+    /// Replace the cluster's issuing key and swarm key. This ends all join tokens; members stay.
+    Rotate(StatusArgs),
+    /// Make, list and revoke API keys for the whole cluster.
+    Keys {
+        /// What to do.
+        #[command(subcommand)]
+        command: crate::cli::keys::Keys,
+    },
+    /// Set and list the priorities, shares and quotas of tenants for the whole cluster.
+    Tenants {
+        /// What to do.
+        #[command(subcommand)]
+        command: crate::cli::keys::Tenants,
+    },
     /// Inspect routing decisions.
     Route {
         /// What to ask.
@@ -157,26 +177,6 @@ pub(crate) struct DrainArgs {
     /// Let the node take work again.
     #[arg(long)]
     pub(crate) cancel: bool,
-}
-
-/// Options of `token`.
-#[derive(Args, Debug)]
-pub(crate) struct TokenArgs {
-    /// Which node to ask.
-    #[command(flatten)]
-    pub(crate) client: ClientArgs,
-    /// File to write; it must not exist.
-    #[arg(long, value_name = "FILE", value_parser = path_argument())]
-    pub(crate) out: PathBuf,
-    /// Hours until it expires.
-    #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=24 * 365))]
-    pub(crate) hours: u64,
-    /// How many nodes it may admit, per admitting member.
-    #[arg(long, default_value_t = 16)]
-    pub(crate) uses: u32,
-    /// Let the nodes it admits admit others.
-    #[arg(long)]
-    pub(crate) issuer: bool,
 }
 
 /// Questions to the router.

@@ -111,6 +111,8 @@ fn receipt(it: &Receipt) -> String {
     let here = it
         .blocks_here
         .map(|blocks| format!("\nremoved on the node that was asked: {blocks} blocks"));
+    let notes = it.not_covered.iter().map(|what| format!("\nnot covered: {what}"));
+    let notes = notes.chain(it.warnings.iter().map(|what| format!("\nwarning: {what}")));
     format!(
         "purge {} of {} at {}\nconfirmed: {}{}{}",
         it.purge.id,
@@ -119,7 +121,7 @@ fn receipt(it: &Receipt) -> String {
         confirmed.join(", "),
         here.unwrap_or_default(),
         caveats(&it.pending, it.guest_engines.as_deref().unwrap_or_default())
-    )
+    ) + &notes.collect::<String>()
 }
 
 fn receipts(answer: &Receipts) -> String {

@@ -105,7 +105,14 @@ pub(crate) async fn send(
         422 if path.ends_with("reload") => {
             "nothing has changed; mend that and run `dynamo-node reload` again"
         }
+        404 if ["nodes", "tokens", "rotate", "keys", "tenants"]
+            .iter()
+            .any(|it| path.contains(it)) =>
+        {
+            "give --node the node's admin listener (--admin) if it has one; an older release lacks this command"
+        }
         404 if admin => CHECK_NODE,
+        409 if admin => "nothing has changed",
         _ if message.is_none() => CHECK_NODE,
         503 if admin => "try again when the node has printed `ready`",
         _ => "run `dynamo-node status` to check the state of the cluster",

@@ -15,6 +15,9 @@ pub(crate) struct Args {
     /// The last day.
     #[arg(long, value_name = "DATE")]
     to: Option<String>,
+    /// A row for each model.
+    #[arg(long)]
+    by_model: bool,
     /// Print CSV.
     #[arg(long, conflicts_with = "json")]
     csv: bool,
@@ -23,16 +26,24 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> Result<(), CliError> {
-    let path = with_query("/admin/v1/usage", &json!({ "from": args.from, "to": args.to }));
+    let path = with_query(
+        "/admin/v1/usage",
+        &json!({ "from": args.from, "to": args.to, "by": args.by_model.then_some("model") }),
+    );
     let answer = call(&args.output.client, &path, None).await?;
     let report = show(answer, args.output.json, |report: &UsageReport| match args.csv {
         true => report.csv(),
-        false => table(&UsageReport::COLUMNS, report.rows(), 0..0),
+        false => table(&report.columns(), report.rows(), 0..0),
     })?;
     for member in report.pending {
         eprintln!(
             "warning: the counts of node {:.8} are copies and may lack its last seconds",
             member.node
+        );
+    }
+    if report.incomplete {
+        eprintln!(
+            "warning: the report may be incomplete, because all copies of some counts may be on those nodes"
         );
     }
     Ok(())

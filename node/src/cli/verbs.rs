@@ -1,10 +1,10 @@
 //! The small commands that ask a running node.
 
-use crate::admin::types::{Status, Ticket, Token, TokenRequest};
-use crate::cli::args::{DrainArgs, TokenArgs, WhyMissArgs};
+use crate::admin::types::{Status, Ticket};
+use crate::cli::args::{DrainArgs, WhyMissArgs};
 use crate::cli::client::{ClientArgs, call, send, typed};
 use common::CliError;
-use common::files::{self, write_secret};
+use common::files;
 use common::print::print;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -18,21 +18,6 @@ const REQUEST_MAX: u64 = 256 << 20;
 pub(crate) async fn ticket(args: &ClientArgs) -> Result<(), CliError> {
     let answer = call(args, "/admin/v1/ticket", None).await?;
     print(typed::<Ticket>(answer)?.ticket);
-    Ok(())
-}
-
-/// `dynamo-node token`
-pub(crate) async fn token(args: &TokenArgs) -> Result<(), CliError> {
-    if args.out.as_os_str() == "-" {
-        return Err(CliError::usage(
-            "a token is secret and is not printed",
-            "give --out a file name",
-        ));
-    }
-    let body = json!(TokenRequest { hours: args.hours, uses: args.uses, issuer: args.issuer });
-    let answer = call(&args.client, "/admin/v1/token", Some(body)).await?;
-    write_secret(&args.out, &typed::<Token>(answer)?.token, false)?;
-    print(format_args!("token written to {}", args.out.display()));
     Ok(())
 }
 

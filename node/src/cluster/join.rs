@@ -4,7 +4,7 @@ use crate::clock::Clock;
 use crate::cluster::membership::{KnownMember, Membership};
 use crate::config::JoinArgs;
 use crate::data_dir::DataDir;
-use crate::database::put;
+use crate::database::{database_error, put};
 use common::CliError;
 use common::address::{self, Address, CLUSTER_PORT, HTTP_PORT};
 use common::files::{read_text, unquote};
@@ -128,9 +128,9 @@ async fn join_when_ready(
 pub(crate) async fn admission(
     dir: &DataDir,
     args: &JoinArgs,
+    token: &JoinToken,
     addresses: &[SocketAddr],
 ) -> Result<Membership, CliError> {
-    let token = token(args)?;
     if token.fields.expires < Clock::unix() {
         return Err(CliError::new(
             format!(
@@ -142,13 +142,14 @@ pub(crate) async fn admission(
     }
     let mut last = None;
     for address in addresses {
-        match join_when_ready(*address, &token, &dir.keypair).await {
+        match join_when_ready(*address, token, &dir.keypair).await {
             Ok(admission) => {
                 let membership = Membership::admitted(token.fields.issuer, &admission);
                 for (cert, contact) in admission.members.clone() {
                     let node = cert.node;
                     put(&dir.records, "member", &node.0, &KnownMember { cert, contact })?;
                 }
+                dir.records.delete("cluster", b"secrets").map_err(database_error)?;
                 tracing::info!(cluster = %membership.cluster(), peer = %address, "admitted");
                 return Ok(membership);
             }
@@ -160,6 +161,9 @@ pub(crate) async fn admission(
     })?;
     let help = match error {
         transfer::JoinError::Clocks { .. } => "set both clocks right, for example with NTP",
+        transfer::JoinError::Refused(JoinRefusal::Revoked | JoinRefusal::UsedUp) => {
+            "`dynamo-node token ls` on a member lists the tokens"
+        }
         _ => {
             "check the token and the address (the cluster port, not the HTTP port); `dynamo-node status` on the member shows whether it runs"
         }

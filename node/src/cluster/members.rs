@@ -6,14 +6,18 @@ use crate::data_dir::DataDir;
 use crate::database::{database_error, get};
 use common::CliError;
 use parking_lot::{Mutex, RwLock};
+use protocol::access::Secrets;
 use protocol::event::{Contact, MemberState, MemberView};
 use protocol::hash::{ClientSalt, HASH_VERSION, RoutingKey, RoutingNamespace, tenant_salt};
 use protocol::id::{Incarnation, NodeId, TenantId};
 use protocol::sign::Keypair;
 use protocol::time::Time;
+use protocol::trust::Trust;
 use protocol::wire::handshake::{Hello, VERSION, VERSION_MIN};
-use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU16;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU16};
+use tables::Tables;
+use tokio::sync::{SetOnce, watch};
 use zeroize::Zeroizing;
 
 /// Which members this node cannot reach.
@@ -25,6 +29,46 @@ pub(crate) struct Reach {
     pub(crate) warnings: Vec<String>,
 }
 
+/// What the tables say of members.
+pub(crate) struct Standing {
+    pub(crate) trust: Trust,
+    /// The members that entries name, and whether each is an issuer.
+    pub(crate) listed: BTreeMap<NodeId, bool>,
+    /// Those of `trust.gone` that left by themselves.
+    pub(crate) left: BTreeSet<NodeId>,
+    /// The keys that this node holds, and whether it lacks some that it may have.
+    pub(crate) secrets: Secrets,
+    pub(crate) lacks_secrets: bool,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Standing {
+    pub(crate) fn of(tables: &Tables) -> Self {
+        let access = tables.access();
+        let rotation = "a removed member may hold the issuing key; run `dynamo-node rotate`";
+        let late = access.late_removals().map(|(node, by)| {
+            let (node, by) = (node.short(), by.short());
+            format!(
+                "the former member {by} has removed {node}, which counts only on nodes that heard of it first; if \
+                 that was right, run `dynamo-node nodes remove {node}`"
+            )
+        });
+        Self {
+            trust: access.trust(),
+            listed: access.members().collect(),
+            left: access.gone().iter().filter(|(node, by)| node == by).map(|(it, _)| *it).collect(),
+            secrets: tables.secrets().clone(),
+            lacks_secrets: tables.pull().wants.is_some(),
+            warnings: access
+                .needs_rotation()
+                .then(|| rotation.into())
+                .into_iter()
+                .chain(late)
+                .collect(),
+        }
+    }
+}
+
 pub(crate) struct Members {
     pub(crate) id: NodeId,
     pub(crate) incarnation: Incarnation,
@@ -33,6 +77,11 @@ pub(crate) struct Members {
     pub(crate) contact: Contact,
     pub(crate) membership: RwLock<Membership>,
     pub(crate) roster: Roster,
+    pub(crate) standing: watch::Sender<Standing>,
+    /// Set when this run has asked the others what it has missed. No member is let in before.
+    pub(crate) caught_up: SetOnce<()>,
+    /// This node leaves for good when it stops.
+    pub(crate) leaves: AtomicBool,
     /// Each member as gossip sees it, this node included.
     pub(crate) views: RwLock<BTreeMap<NodeId, MemberView>>,
     /// The site's level, once it is on disk.
@@ -40,11 +89,17 @@ pub(crate) struct Members {
     pub(crate) reach: RwLock<Reach>,
     /// When each member last showed its certificate because it could not connect.
     pub(crate) rejoins: Mutex<BTreeMap<NodeId, Time>>,
+    /// Where missing members have said that they are.
+    pub(crate) greetings: Mutex<BTreeMap<NodeId, Contact>>,
 }
 
 impl Members {
     /// Begins with the members that the data folder remembers.
-    pub(crate) fn load(dir: &DataDir, membership: Membership) -> Result<Self, CliError> {
+    pub(crate) fn load(
+        dir: &DataDir,
+        membership: Membership,
+        standing: Standing,
+    ) -> Result<Self, CliError> {
         let roster = Roster::default();
         for key in dir.records.keys("member").map_err(database_error)? {
             if let Some(known) = get::<KnownMember>(&dir.records, "member", &key)? {
@@ -52,6 +107,7 @@ impl Members {
                 roster.locate(&known.cert.node, &known.contact);
             }
         }
+        roster.expel(&standing.trust.gone);
         roster.admit(membership.cert.clone());
         roster.locate(&dir.node(), &dir.contact());
         Ok(Self {
@@ -61,10 +117,14 @@ impl Members {
             contact: dir.contact(),
             membership: RwLock::new(membership),
             roster,
+            standing: watch::Sender::new(standing),
+            caught_up: SetOnce::new(),
+            leaves: AtomicBool::new(false),
             views: RwLock::default(),
             level: dir.level.into(),
             reach: RwLock::default(),
             rejoins: Mutex::default(),
+            greetings: Mutex::default(),
         })
     }
 
@@ -88,10 +148,44 @@ impl Members {
         }
     }
 
+    /// Whether the tables let a node be a member.
+    pub(crate) fn allows(&self, node: &NodeId) -> bool {
+        self.standing.borrow().trust.allows(node)
+    }
+
+    /// Whether a node may be connected now.
+    pub(crate) fn is_member(&self, node: &NodeId) -> bool {
+        self.caught_up.initialized()
+            && self.allows(node)
+            && self.roster.is_member(node, Clock::unix())
+    }
+
+    /// Whether the blocks that a node has signed are taken.
+    pub(crate) fn is_producer(&self, node: &NodeId) -> bool {
+        self.is_member(node) || self.standing.borrow().left.contains(node)
+    }
+
+    /// All members and whether each is an issuer. One stays until it leaves or is removed, however long it is down.
+    pub(crate) fn issuers(&self) -> BTreeMap<NodeId, bool> {
+        let (mut known, now, standing) = (self.roster.all(), Clock::unix(), self.standing.borrow());
+        // A member of an older release withdraws its addresses when it leaves.
+        known.retain(|it| now <= it.cert.expires || !it.contact.cluster.is_empty());
+        let known = known.iter().map(|it| (it.cert.node, it.cert.is_issuer()));
+        known
+            .chain(standing.listed.clone())
+            .filter(|(node, _)| standing.trust.allows(node))
+            .collect()
+    }
+
     /// All other members, also those that are down.
     pub(crate) fn others(&self) -> Vec<NodeId> {
-        let all = self.roster.all().into_iter().map(|known| known.cert.node);
-        all.filter(|node| *node != self.id && self.roster.is_member(node, Clock::unix())).collect()
+        self.issuers().into_keys().filter(|node| *node != self.id).collect()
+    }
+
+    /// The issuing key, if this node holds the current one.
+    pub(crate) fn issuing(&self) -> Option<Keypair> {
+        let standing = self.standing.borrow();
+        standing.secrets.seed.as_ref().filter(|_| !standing.lacks_secrets).map(Keypair::from_seed)
     }
 
     /// This node, then the others.
@@ -115,6 +209,11 @@ impl Members {
 
     pub(crate) fn is_alive(&self, node: &NodeId) -> bool {
         self.state_of(node) == Some(MemberState::Alive)
+    }
+
+    /// Whether gossip has no connection to a member.
+    pub(crate) fn is_missing(&self, node: &NodeId) -> bool {
+        matches!(self.state_of(node), None | Some(MemberState::Dead | MemberState::Left))
     }
 
     /// A secret of a tenant that only members know, to derive keys from.

@@ -2,19 +2,20 @@
 
 use crate::clock::Clock;
 use parking_lot::RwLock;
+use protocol::access::Secrets;
 use protocol::event::Contact;
 use protocol::id::{ClusterId, NodeId};
 use protocol::sign::Keypair;
 use protocol::trust::{LABEL_ISSUER, MemberCert, UnixTime, cluster_of};
 use protocol::wire::join::Admission;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use zeroize::Zeroize;
 
 /// The durable record of a membership. Holds secrets: no `Debug`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Membership {
-    /// Public key of the cluster's issuer.
+    /// Public part of the issuing key at the time of admission. The tables have later keys.
     pub(crate) issuer: NodeId,
     /// Pre-shared key of the libp2p swarm.
     pub(crate) swarm_key: [u8; 32],
@@ -64,7 +65,7 @@ impl Membership {
 
     /// The cluster.
     pub(crate) fn cluster(&self) -> ClusterId {
-        cluster_of(&self.issuer)
+        self.cert.cluster
     }
 
     /// The issuing key, where this member may admit.
@@ -72,9 +73,9 @@ impl Membership {
         self.issuing_seed.as_ref().map(Keypair::from_seed)
     }
 
-    /// Its seed, to hand on to an admitted issuer.
-    pub(crate) fn issuing_seed(&self) -> Option<[u8; 32]> {
-        self.issuing_seed
+    /// The keys that it was admitted with.
+    pub(crate) fn secrets(&self) -> Secrets {
+        Secrets { key: self.issuer, swarm_key: self.swarm_key, seed: self.issuing_seed }
     }
 
     /// Renews the own certificate when half of its life is over and this member may.
@@ -93,7 +94,7 @@ pub(crate) struct KnownMember {
     pub(crate) contact: Contact,
 }
 
-/// The members known here: who may connect, and where to find them.
+/// The members known here and where to find them, also those whose certificates have expired.
 #[derive(Default)]
 pub(crate) struct Roster(RwLock<BTreeMap<NodeId, KnownMember>>);
 
@@ -105,9 +106,9 @@ impl Roster {
         members.insert(cert.node, KnownMember { cert, contact });
     }
 
-    /// Takes a member's rights away.
-    pub(crate) fn expel(&self, node: &NodeId) {
-        self.0.write().remove(node);
+    /// Forgets the members that are gone for good.
+    pub(crate) fn expel(&self, gone: &BTreeSet<NodeId>) {
+        self.0.write().retain(|node, _| !gone.contains(node));
     }
 
     /// Notes where a member is; unknown nodes are ignored. True when that is news.

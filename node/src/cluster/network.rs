@@ -161,14 +161,17 @@ fn behaviour() -> Result<Behaviour, CliError> {
     })
 }
 
-fn build(seed: &Keypair, swarm_key: [u8; 32]) -> Result<Swarm<Behaviour>, CliError> {
+/// Gives the swarm key for each new connection. Those that are open outlast a rotation.
+pub(crate) type SwarmKey = std::sync::Arc<dyn Fn() -> [u8; 32] + Send + Sync>;
+
+fn build(seed: &Keypair, swarm_key: SwarmKey) -> Result<Swarm<Behaviour>, CliError> {
     use libp2p::core::upgrade::Version;
     let key = identity::Keypair::ed25519_from_bytes(seed.seed()).map_err(CliError::bug)?;
-    let psk = libp2p::pnet::PreSharedKey::new(swarm_key);
+    let psk = move || libp2p::pnet::PreSharedKey::new(swarm_key());
     let noise = libp2p::noise::Config::new(&key).map_err(CliError::bug)?;
     let tcp = libp2p::tcp::Config::default().nodelay(true);
     let transport = libp2p::tcp::tokio::Transport::new(tcp)
-        .and_then(move |socket, _| libp2p::pnet::PnetConfig::new(psk).handshake(socket))
+        .and_then(move |socket, _| libp2p::pnet::PnetConfig::new(psk()).handshake(socket))
         .upgrade(Version::V1)
         .authenticate(noise)
         .multiplex(libp2p::yamux::Config::default())
@@ -183,7 +186,7 @@ fn build(seed: &Keypair, swarm_key: [u8; 32]) -> Result<Swarm<Behaviour>, CliErr
 /// `commands` is closed.
 pub(crate) fn start(
     keypair: &Keypair,
-    swarm_key: [u8; 32],
+    swarm_key: SwarmKey,
     listen: SocketAddr,
     site: &str,
     commands: mpsc::Receiver<Command>,

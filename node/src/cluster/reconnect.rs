@@ -1,19 +1,22 @@
 //! Looks for members that are not connected, and tells the operator what it finds.
 //!
 //! libp2p dials by itself, but only between nodes that hold each other's valid certificates. A
-//! restored backup or a long separation breaks that, so this task exchanges certificates.
+//! restored backup or a long separation breaks that, and so does a rotation that one side has missed. So this
+//! task exchanges certificates and pulls the tables.
 
 use crate::actors::dispatch::Dispatcher;
 use crate::clock::Clock;
 use crate::cluster::duplicate::Duplicates;
 use crate::cluster::members::{Members, Reach};
 use crate::cluster::membership::KnownMember;
+use crate::cluster::pull::{ANSWER_WITHIN, ASKED_AT_ONCE, Puller};
 use crate::cluster::{join, network};
 use crate::drain::DrainState;
 use futures::{StreamExt, stream};
 use protocol::event::{Contact, MemberState};
 use protocol::id::NodeId;
 use protocol::time::Span;
+use protocol::wire::handshake::VERSION_6;
 use protocol::wire::join::Credentials;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,18 +30,17 @@ use wiring::Input;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Between searches while the same members are missing.
 const SEARCH_EVERY: Duration = Duration::from_secs(8);
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Time for gossip to connect after certificates were exchanged.
 const CONNECT_WITHIN: Duration = Duration::from_secs(6);
 /// A member that showed its certificate within this time is still trying to connect.
 const STILL_TRYING: Span = Span::secs(30);
-const ATTEMPTS_AT_ONCE: usize = 32;
 /// A member is given up so many seconds after its certificate expired.
 const GIVE_UP_AFTER: u64 = 90 * 24 * 3600;
 
 pub(crate) struct Search {
     pub(crate) members: Arc<Members>,
     pub(crate) transfer: Arc<Transfer>,
+    pub(crate) puller: Arc<Puller>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) duplicates: Duplicates,
     pub(crate) drain: Arc<DrainState>,
@@ -54,21 +56,23 @@ impl Search {
     pub(crate) async fn run(self: Arc<Self>) {
         // A copy of this node's folder and configuration finds the original there.
         self.attempt_all(self.advertised.clone()).await;
-        // Unlike the roster, this keeps members whose certificates expire.
-        let mut known = BTreeMap::new();
         let mut searched = (None, Instant::now());
         loop {
-            known.extend(
-                self.members.roster.all().into_iter().map(|member| (member.cert.node, member)),
-            );
-            known.remove(&self.members.id);
+            sleep(LOOK_EVERY).await;
+            let known = self.members.others().into_iter();
+            let mut known: BTreeMap<_, _> =
+                known.filter_map(|id| Some((id, self.members.roster.get(&id)?))).collect();
+            self.members.greetings.lock().retain(|id, contact| {
+                let member = known.get_mut(id).filter(|_| self.members.is_missing(id));
+                member.map(|it| it.contact.clone_from(contact)).is_some()
+            });
             // Not while alone: the own clock may be what is wrong.
             if known.keys().any(|id| self.members.is_alive(id)) {
                 let oldest = Clock::unix().0.saturating_sub(GIVE_UP_AFTER);
                 known.retain(|_, member| member.cert.expires.0 > oldest);
             }
-            sleep(LOOK_EVERY).await;
-            let missing = || known.keys().copied().filter(|id| self.is_missing(id)).collect();
+            let missing =
+                || known.keys().copied().filter(|id| self.members.is_missing(id)).collect();
             let before: Vec<NodeId> = missing();
             let recent =
                 Some(&before) == searched.0.as_ref() && searched.1.elapsed() < SEARCH_EVERY;
@@ -83,14 +87,10 @@ impl Search {
         }
     }
 
-    fn is_missing(&self, member: &NodeId) -> bool {
-        matches!(self.members.state_of(member), None | Some(MemberState::Dead | MemberState::Left))
-    }
-
     async fn search(&self, known: &BTreeMap<NodeId, KnownMember>) -> Reach {
-        let nobody = known.keys().all(|id| self.is_missing(id));
+        let nobody = known.keys().all(|id| self.members.is_missing(id));
         let attempts: Vec<_> = known.values().map(|member| self.check(member, nobody)).collect();
-        let attempts = stream::iter(attempts).buffered(ATTEMPTS_AT_ONCE).collect::<Vec<_>>();
+        let attempts = stream::iter(attempts).buffered(ASKED_AT_ONCE).collect::<Vec<_>>();
         let named = async { if nobody { self.check_named(known).await } else { None } };
         let (members, named) = tokio::join!(attempts, named);
         let mut warnings: Vec<String> = members.into_iter().flatten().collect();
@@ -111,7 +111,7 @@ impl Search {
         let id = member.cert.node;
         let addresses: Vec<SocketAddr> =
             member.contact.cluster.iter().filter_map(|a| a.parse().ok()).collect();
-        if !self.is_missing(&id) {
+        if !self.members.is_missing(&id) {
             return self.check_transfer(id, &addresses).await;
         }
         let finding = match addresses.is_empty() {
@@ -146,6 +146,7 @@ impl Search {
         let Ok(mut addresses) = join::resolve(peer).await else {
             return Some(format!("cannot look up {peer}"));
         };
+        self.puller.named.lock().clone_from(&addresses);
         self.dispatcher.to_network(network::Command::Dial(addresses.clone()));
         let own = &self.members.contact.cluster;
         let tried: BTreeSet<_> =
@@ -165,31 +166,24 @@ impl Search {
     /// Exchanges certificates with the node at `address`. Says what stands in the way, unless that
     /// node is connected in the end.
     async fn attempt(&self, address: SocketAddr) -> Option<String> {
-        let membership = self.members.membership();
-        let (hello, ours) = (self.members.hello(), &membership.cert);
-        let (tcp, rejoined) = tokio::join!(
-            timeout(ANSWER_WITHIN, TcpStream::connect(address)),
-            transfer::rejoin(
-                address,
-                &self.members.keypair,
-                &hello,
-                &membership.issuer,
-                ANSWER_WITHIN
-            ),
-        );
+        let ours = self.members.membership().cert.clone();
+        let (tcp, rejoined) =
+            tokio::join!(timeout(ANSWER_WITHIN, TcpStream::connect(address)), self.rejoin(address));
         let open = matches!(tcp, Ok(Ok(_)));
         let tcp = match tcp {
             Ok(Ok(_)) => format!("TCP port {} is open", address.port()),
             Ok(Err(error)) => format!("TCP port {} fails ({})", address.port(), error.kind()),
             Err(_) => format!("TCP port {} does not answer", address.port()),
         };
-        let Credentials { cert, incarnation, now: their_clock } = match rejoined {
+        let (Credentials { cert, incarnation, now: their_clock }, is_older) = match rejoined {
             Ok(theirs) => theirs,
             Err(JoinError::Unreachable { .. }) => {
                 return Some(format!("{tcp} and no member answers on {}", transfer_ports(address)));
             }
             Err(_) => {
-                return Some(format!("{tcp} and the node there is busy or of another cluster"));
+                return Some(format!(
+                    "{tcp} and the node there is busy or of another cluster, or does not list this one"
+                ));
             }
         };
         let member = cert.node;
@@ -210,8 +204,16 @@ impl Search {
                 "the certificate of {which} node has expired; join it again with a new token"
             ));
         }
+        if is_older && self.members.standing.borrow().trust.version_min > VERSION_6 {
+            return Some(
+                "it runs an older release, which cannot enforce what was revoked; upgrade it"
+                    .into(),
+            );
+        }
         let contact = Contact { cluster: vec![address.to_string()], ..Contact::default() };
         self.dispatcher.send(Input::Gossip(gossip::In::Known { cert, contact }));
+        // Tells it this node's address. It may have to pull a newer swarm key from here before gossip can connect.
+        let _ = self.transfer.warm(member, &[address]).await;
         let since = Instant::now();
         while open && !self.members.is_alive(&member) && since.elapsed() < CONNECT_WITHIN {
             sleep(LOOK_EVERY).await;
@@ -219,6 +221,21 @@ impl Search {
         let finding =
             format!("member {} answers on {}, and {tcp}", member.short(), transfer_ports(address));
         (!self.members.is_alive(&member)).then_some(finding)
+    }
+
+    /// Returns the credentials of the node at `address` if it is a member, or this node's twin, and whether it is of
+    /// an older release.
+    async fn rejoin(&self, address: SocketAddr) -> Result<(Credentials, bool), JoinError> {
+        let (theirs, pulled) = self.puller.ask(address).await?;
+        let is_older = pulled.is_none();
+        let answer = pulled.map(|it| (theirs.cert.node, it)).into_iter().collect();
+        if self.puller.tables.pulled(answer).await {
+            self.puller.pull_from(vec![address]).await;
+        }
+        let is_member = self.members.standing.borrow().trust.accepts(&theirs.cert);
+        is_member
+            .then_some((theirs, is_older))
+            .ok_or(JoinError::FakeMember { addr: address, what: "its certificate" })
     }
 
     /// Logs what is new.

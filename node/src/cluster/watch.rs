@@ -42,7 +42,7 @@ impl Watch {
                     }
                     self.remember(&member).await;
                 }
-                MembershipEvent::Disallow(member) => self.members.roster.expel(&member),
+                MembershipEvent::Disallow(member) => self.forget(&member),
                 MembershipEvent::Member(view) => self.update(*view).await,
                 MembershipEvent::Twin(theirs, contact) => self.duplicates.heard(theirs, &contact),
                 MembershipEvent::Renewed(cert) => self.keep_certificate(*cert).await,
@@ -80,6 +80,15 @@ impl Watch {
             }
             let restarted = before.is_none_or(|(earlier, _)| earlier != incarnation);
             self.dispatcher.to_transfer_agent(TransferMessage::Member { member, state, restarted });
+        }
+    }
+
+    /// A member that has left stays in `status` for this run; one that was removed does not.
+    fn forget(&self, member: &NodeId) {
+        let is_removed =
+            !self.members.allows(member) && !self.members.standing.borrow().left.contains(member);
+        if is_removed && self.members.views.write().remove(member).is_some() {
+            self.catalog.relist(&self.members.views.read());
         }
     }
 

@@ -36,16 +36,16 @@ impl Config {
         let mut changes = compare!(running, self;
             live:
                 node.labels node.taints node.drain_s
-                http.keys http.tls_cert http.tls_key http.insecure http.allowed_hosts http.allowed_origins
+                http.keys http.require_keys http.tls_cert http.tls_key http.insecure http.allowed_hosts http.allowed_origins
                 http.max_body_mib http.idle_s http.responses_h http.volatile_lines
                 gossip.heartbeat_ms gossip.suspect_ms gossip.dead_ms gossip.level_after_s gossip.batch_ms
                 placement.policy placement.python placement.python_timeout_ms placement.classes placement.shares
                 placement.assume_bandwidth_mb_s placement.assume_prefill_tokens_s
                 engine
                 kv.eviction kv.prefetch kv.gpu_pin_percent kv.dram_pin_percent kv.nvme_pin_percent kv.tenants
-                audit.keep_days transfer.throttle_mb_s log.level;
+                audit.keep_days audit.usage_days transfer.throttle_mb_s log.level;
             restart:
-                node.data_dir node.site http.listen http.admin_listen
+                node.data_dir node.site http.listen http.admin_listen http.responses_mib
                 cluster.listen cluster.advertise cluster.secret_file
                 dram.mib nvme.mib nvme.dir nvme.threads bucket.url bucket.keep_days bucket.options
                 transfer.udp log.format

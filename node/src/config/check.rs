@@ -53,9 +53,14 @@ impl Config {
                 ));
             }
         }
-        if self.audit.keep_days == 0 {
+        let amounts = [
+            ("audit.keep_days", self.audit.keep_days),
+            ("audit.usage_days", self.audit.usage_days),
+            ("http.responses_mib", self.http.responses_mib),
+        ];
+        if let Some((key, _)) = amounts.into_iter().find(|(_, amount)| *amount == 0) {
             return Err(CliError::usage(
-                "audit.keep_days is 0",
+                format!("{key} is 0"),
                 "leave the key out to use its default",
             ));
         }
@@ -86,10 +91,11 @@ impl Config {
     fn check_addresses(&self) -> Result<(), CliError> {
         let usage = |message: String, help: &str| Err(CliError::usage(message, help));
         let exposed = |addr: &SocketAddr| !addr.ip().is_loopback();
-        if exposed(&self.http.listen) && !self.http.insecure && self.http.keys.is_none() {
+        if exposed(&self.http.listen) && !self.http.insecure && !self.http.has_keys() {
             return usage(
                 format!("{} can be reached by others and no API keys are set", self.http.listen),
-                "name a file of API keys with http.keys, listen on 127.0.0.1, or pass --insecure-http when \
+                "pass --require-keys and make keys with `dynamo-node keys add`, name a file of API keys with http.keys, \
+                 listen on 127.0.0.1, or pass --insecure-http when \
                  the network itself is trusted",
             );
         }

@@ -29,6 +29,9 @@ pub(crate) struct NodeArgs {
     /// Separate listener for /admin/v1.
     #[arg(long, env = "DYNAMO_ADMIN", value_name = "HOST:PORT", value_parser = address::socket)]
     pub(crate) admin: Option<SocketAddr>,
+    /// Serve only callers with an API key, such as one of `dynamo-node keys add`.
+    #[arg(long, conflicts_with = "insecure_http")]
+    pub(crate) require_keys: bool,
     /// Serve HTTP on any address and under any host name, without API keys.
     #[arg(long)]
     pub(crate) insecure_http: bool,

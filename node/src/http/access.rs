@@ -42,7 +42,7 @@ pub(crate) fn is_local_program(peer: &SocketAddr, headers: &HeaderMap) -> bool {
 /// Why a request's `Host` is refused, if it is.
 fn host_refusal(config: &HttpConfig, peer: &SocketAddr, headers: &HeaderMap) -> Option<String> {
     // With API keys the key decides. A listener beyond loopback has keys or is `insecure`.
-    if config.keys.is_some() || config.insecure || is_local(peer, headers) {
+    if config.has_keys() || config.insecure || is_local(peer, headers) {
         return None;
     }
     let host = Address::parse(text(headers, "host").unwrap_or("localhost"));

@@ -7,24 +7,26 @@ use crate::http::tls::Certificate;
 use crate::outdated::{Outdated, Part};
 use common::CliError;
 use frontend::Keys;
+use protocol::id::TenantId;
 use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;
 
 pub(crate) struct Credentials {
-    keys: Option<KeyFile>,
+    pub(crate) keys: Arc<Keys>,
+    key_file: Option<KeyFile>,
     certificate: Option<Certificate>,
 }
 
 impl Credentials {
     pub(crate) fn read(config: &Config) -> Result<Self, CliError> {
-        let (http, mut keys) = (&config.http, None);
+        let (http, keys, mut key_file) = (&config.http, Arc::new(Keys::open()), None);
+        keys.configure(http.has_keys(), false);
         if let Some(path) = &http.keys {
-            let file = keys.insert(KeyFile::new());
-            file.refresh(path)?;
+            key_file.insert(KeyFile::default()).refresh(path, &keys)?;
             // A mistyped name leaves a tenant without its share or its maximum age.
             let shares = config.placement.shares.keys().map(|name| ("placement.shares", name));
             let named = shares.chain(config.kv.tenants.keys().map(|name| ("kv.tenants", name)));
-            for (key, name) in named.filter(|(_, name)| file.keys.lacks(name)) {
+            for (key, name) in named.filter(|(_, name)| keys.lacks(&TenantId((*name).clone()))) {
                 tracing::warn!(
                     "{key} names the tenant {name:?}, which has no key in http.keys; check its spelling"
                 );
@@ -32,11 +34,7 @@ impl Credentials {
         }
         let files = http.tls_cert.as_ref().zip(http.tls_key.as_ref());
         let certificate = files.map(|(chain, key)| Certificate::open(chain, key)).transpose()?;
-        Ok(Self { keys, certificate })
-    }
-
-    pub(super) fn keys(&self) -> Arc<Keys> {
-        self.keys.as_ref().map_or_else(|| Arc::new(Keys::open()), |file| file.keys.clone())
+        Ok(Self { keys, key_file, certificate })
     }
 
     pub(super) fn acceptor(&self) -> Result<Option<TlsAcceptor>, CliError> {
@@ -46,11 +44,10 @@ impl Credentials {
     /// Reads the files that `config` names now. What was read earlier stays in use while they are wrong.
     pub(super) fn refresh(&mut self, config: &HttpConfig, outdated: &Outdated, events: &Events) {
         let warning = |what, error: CliError| format!("{what}: {}", error.line());
-        self.keys.take_if(|_| config.keys.is_none());
-        let keys = config
-            .keys
-            .as_ref()
-            .map(|path| self.keys.get_or_insert_with(KeyFile::new).refresh(path));
+        self.keys.configure(config.has_keys(), config.keys.is_some());
+        self.key_file.take_if(|_| config.keys.is_none());
+        let keys = config.keys.as_ref();
+        let keys = keys.map(|path| self.key_file.get_or_insert_default().refresh(path, &self.keys));
         if let Some(Ok(Some(tenants))) = keys {
             events.publish(Event::KeysReloaded { tenants });
         }

@@ -6,7 +6,6 @@ use frontend::{Keys, TenantSpec};
 use serde::Deserialize;
 use std::num::NonZeroU32;
 use std::path::Path;
-use std::sync::Arc;
 use zeroize::Zeroizing;
 
 const HELP: &str = "each [[tenant]] has name, keys (a list of strings of 16 or more characters), and \
@@ -50,7 +49,9 @@ fn parse(path: &Path, text: &str) -> Result<Vec<TenantSpec>, CliError> {
     let file: File = serde_path_to_error::deserialize(document)
         .map_err(|error| wrong(error.inner(), describe(&error)))?;
     if file.tenant.is_empty() {
-        tracing::warn!("{at} has no [[tenant]], so every request is refused");
+        tracing::warn!(
+            "{at} has no [[tenant]], so every request is refused that has no key of `dynamo-node keys add`"
+        );
     }
     let tenants = file.tenant.into_iter().map(|entry| TenantSpec {
         name: entry.name,
@@ -82,22 +83,17 @@ fn describe(error: &serde_path_to_error::Error<toml::de::Error>) -> &str {
     }
 }
 
-/// The keys of a file.
+/// Puts the keys of a file into force.
+#[derive(Default)]
 pub(super) struct KeyFile {
     /// Hash of the text that was last parsed, and what was wrong with it.
     seen: Option<(blake3::Hash, Result<(), CliError>)>,
-    pub(super) keys: Arc<Keys>,
 }
 
 impl KeyFile {
-    /// Accepts no key until a file has been read.
-    pub(super) fn new() -> Self {
-        Self { seen: None, keys: Arc::new(Keys::closed()) }
-    }
-
     /// Reads the file, and returns the number of its tenants if it has changed. After an error the earlier keys
     /// stay valid.
-    pub(super) fn refresh(&mut self, path: &Path) -> Result<Option<usize>, CliError> {
+    pub(super) fn refresh(&mut self, path: &Path, keys: &Keys) -> Result<Option<usize>, CliError> {
         let text = read(path)?;
         let hash = blake3::hash(text.as_bytes());
         if let Some((_, outcome)) = self.seen.as_ref().filter(|(seen, _)| *seen == hash) {
@@ -105,7 +101,7 @@ impl KeyFile {
         }
         let replaced = parse(path, &text).and_then(|tenants| {
             let wrong = |error| CliError::new(format!("{}: {error}", path.display()), HELP);
-            self.keys.replace(&tenants).map(|()| Some(tenants.len())).map_err(wrong)
+            keys.replace(&tenants).map(|()| Some(tenants.len())).map_err(wrong)
         });
         self.seen = Some((hash, replaced.clone().map(drop)));
         replaced

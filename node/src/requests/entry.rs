@@ -9,6 +9,7 @@ use crate::events::{Event, Events};
 use crate::jobs::Jobs;
 use crate::requests::attempt::{Local, Running, STREAM_ITEMS};
 use crate::requests::tally::Tally;
+use crate::tenants::Tenants;
 use crate::usage::{Accounting, Meter};
 use arc_swap::ArcSwapOption;
 use frontend::{Served, Want};
@@ -40,6 +41,7 @@ pub(crate) struct Requests {
     pub(crate) tables: TablesRef,
     pub(crate) orders: Orders,
     pub(crate) usage: Arc<Accounting>,
+    pub(crate) tenants: Arc<Tenants>,
     pub(crate) tally: Tally,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) events: Events,
@@ -86,7 +88,8 @@ impl Requests {
         if let Some(event) = want.key.as_ref().and_then(|key| Event::of_request(&prompt, key)) {
             self.events.publish(event);
         }
-        let mut meter = Meter::new(&self.usage, prompt.tenant.clone(), want.key.take());
+        let quotas = want.has_quota.then(|| self.tenants.clone());
+        let mut meter = Meter::new(&self.usage, &prompt, want.key.take(), quotas);
         let last = prompt.session.clone().filter(|_| prompt.hints.session_final);
         let last = last.map(|session| protocol::kv::Order::Final(prompt.tenant.clone(), session));
         let route = self.route(&prompt, want).await?;

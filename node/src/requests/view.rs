@@ -1,10 +1,13 @@
 //! The cluster as the frontend sees it.
 
 use crate::actors::records::RecordsRef;
+use crate::blocks::purges::Purges;
 use crate::clock::Clock;
 use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
-use frontend::{Cluster, Kept, Loading, RecordName, Served, ServedModel, Unkept, Want};
+use frontend::{
+    Cluster, Counted, Forget, Kept, Loading, RecordName, Served, ServedModel, Unkept, Want,
+};
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use protocol::event::{MemberState, MemberView};
@@ -13,6 +16,7 @@ use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Done, Order};
 use protocol::prompt::{Prompt, Refusal};
 use protocol::state::{RecordKey, RecordKind, StateError};
+use protocol::tenant::Amounts;
 use protocol::time::Span;
 use std::sync::Arc;
 
@@ -20,6 +24,7 @@ use std::sync::Arc;
 pub(crate) struct View {
     pub(crate) requests: Arc<Requests>,
     pub(crate) records: RecordsRef,
+    pub(crate) purges: Arc<Purges>,
 }
 
 impl View {
@@ -84,6 +89,14 @@ impl Cluster for View {
         Some(members.routing_key(&catalog.namespace(served)?, tenant, salt))
     }
 
+    fn count(&self, tenant: &TenantId, quotas: Amounts<Option<u64>>) -> Counted {
+        self.requests.tenants.count(tenant, quotas)
+    }
+
+    fn on_purge(&self, forget: Forget) {
+        self.purges.keepers.lock().push(forget);
+    }
+
     fn serve(&self, prompt: Prompt, want: Want) -> BoxFuture<'static, Result<Served, Refusal>> {
         Box::pin(self.requests.clone().serve(prompt, want))
     }
@@ -126,7 +139,11 @@ impl Cluster for View {
     ) -> BoxFuture<'static, Result<Kept, Unkept>> {
         let records = self.records.clone();
         Box::pin(async move {
-            match records.put(RecordKind::Response, key(name), value, ttl).await.map_err(unkept)? {
+            match records
+                .put(RecordKind::Response, key(name), value, ttl, name.group)
+                .await
+                .map_err(unkept)?
+            {
                 protocol::state::Kept::Safe => Ok(Kept::Safe),
                 protocol::state::Kept::Degraded { .. } => Ok(Kept::Degraded),
             }
@@ -158,7 +175,7 @@ impl Cluster for View {
     }
 }
 
-fn key(RecordName { place, name }: RecordName) -> RecordKey {
+fn key(RecordName { place, name, .. }: RecordName) -> RecordKey {
     RecordKey { place, name }
 }
 

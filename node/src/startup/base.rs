@@ -3,10 +3,12 @@
 use crate::actors::dispatch::Dispatcher;
 use crate::actors::gossip;
 use crate::actors::transfer_agent::host::Host;
+use crate::bind;
 use crate::blocks::bucket::Bucket;
 use crate::blocks::purge_log::PurgeLog;
 use crate::clock::Clock;
-use crate::cluster::members::Members;
+use crate::cluster::enforcer::removal_error;
+use crate::cluster::members::{Members, Standing};
 use crate::cluster::membership::Membership;
 use crate::cluster::network;
 use crate::cluster::peers::Peers;
@@ -40,14 +42,19 @@ impl Base {
     pub(super) async fn open(dir: &DataDir, membership: Membership) -> Result<Self, CliError> {
         let (config, clock, jobs, events) =
             (&dir.config, Clock::start(), Jobs::default(), Events::new());
-        let members = Arc::new(Members::load(dir, membership)?);
         let (purge_log, stored) = PurgeLog::load(dir.records.clone())?;
         let me = tables::Config {
             keypair: dir.keypair.clone(),
             incarnation: dir.incarnation,
             version: VERSION,
+            cert: membership.cert.clone(),
+            secrets: membership.secrets(),
         };
         let (purge_log, tables) = (Arc::new(purge_log), tables::Tables::new(me, stored));
+        if let Some(by) = tables.access().gone().get(&dir.node()) {
+            return Err(removal_error(dir.node(), *by));
+        }
+        let members = Arc::new(Members::load(dir, membership, Standing::of(&tables))?);
         let bucket = Bucket::open(
             &config.bucket,
             members.clone(),
@@ -61,7 +68,8 @@ impl Base {
         let transfer = bind_transfer(config, &members, host.clone())?;
         let (commands, orders) = mpsc::channel(network::COMMANDS_MAX);
         let (heard, received) = mpsc::channel(gossip::MAIL_MAX);
-        let (swarm_key, listen) = (members.membership().swarm_key, config.cluster.listen);
+        let (standing, listen) = (members.standing.subscribe(), config.cluster.listen);
+        let swarm_key = Arc::new(move || standing.borrow().secrets.swarm_key);
         jobs.run(
             "network",
             network::start(&dir.keypair, swarm_key, listen, &config.node.site, orders, heard)?,
@@ -86,6 +94,19 @@ impl Base {
     }
 }
 
+/// Tries what [`Base::open`] and the engines may refuse, so that a node is not admitted only to fail.
+pub(super) async fn try_out(config: &Config) -> Result<(), CliError> {
+    config.bucket.check().map_err(crate::blocks::bucket::unusable)?;
+    config.engine.0.iter().try_for_each(crate::engines::check::check)?;
+    config.placement.start_python(&config.node.data_dir).await?;
+    let _http = Listeners::bind(config)?;
+    let listen = config.cluster.listen;
+    let _transfer =
+        transfer::Sockets::bind(listen, config.transfer.udp).map_err(bind::transfer_fault)?;
+    let tcp = tokio::net::TcpListener::bind(listen).await;
+    tcp.map(drop).map_err(|error| bind::fault(bind::Listener::ClusterTcp, listen, &error))
+}
+
 fn bind_transfer(
     config: &Config,
     members: &Members,
@@ -96,7 +117,7 @@ fn bind_transfer(
         udp: config.transfer.udp,
         keypair: members.keypair.clone(),
         hello: members.hello(),
-        issuer: members.membership().issuer,
+        trust: members.standing.borrow().trust.clone(),
         // A peer that died takes its requests' engine time no longer than gossip takes to notice.
         limits: transfer::Limits {
             idle: Duration::from_secs(5),
@@ -105,5 +126,5 @@ fn bind_transfer(
         },
         throttle_bytes_s: config.transfer.throttle_bytes_s(),
     };
-    transfer::Transfer::bind(config, host).map_err(crate::bind::transfer_fault)
+    transfer::Transfer::bind(config, host).map_err(bind::transfer_fault)
 }

@@ -22,10 +22,13 @@ use crate::blocks::removals::Removals;
 use crate::catalog::{Catalog, Learner};
 use crate::cluster::admission::Admissions;
 use crate::cluster::duplicate::Duplicates;
+use crate::cluster::enforcer::Enforcer;
 use crate::cluster::heartbeat::Reporter;
 use crate::cluster::peers::Peers;
+use crate::cluster::pull::Puller;
 use crate::cluster::reconnect::Search;
 use crate::cluster::watch::Watch;
+use crate::cluster::{network, tokens};
 use crate::config::LiveConfig;
 use crate::data_dir::DataDir;
 use crate::engines::loaded::EVENTS_MAX;
@@ -40,6 +43,7 @@ use crate::requests::view::View;
 use crate::startup::base::Base;
 use crate::startup::machines;
 use crate::startup::reload::Reloader;
+use crate::tenants::Tenants;
 use crate::usage::{Accounting, UsageLedger};
 use arc_swap::ArcSwap;
 use audit::Audit;
@@ -56,16 +60,15 @@ pub(super) struct Composed {
     pub(super) frontend: ActorRef<FrontendMessage>,
     pub(super) view: Arc<View>,
     pub(super) reporter: Arc<Reporter>,
-    pub(super) purges: Arc<Purges>,
     pub(super) removals: Arc<Removals>,
     pub(super) audit: Arc<Audit>,
 }
 
-/// The frontend serves the routes once it is sent them. `peer` is the argument of `join`.
+/// The frontend serves the routes once it is sent them. `peer` is the argument of `join`, with its addresses.
 pub(super) async fn compose(
     dir: &DataDir,
     base: Base,
-    peer: Option<String>,
+    peer: Option<(String, Vec<SocketAddr>)>,
     hangups: Signal,
 ) -> Result<(Composed, Routes), CliError> {
     let Base {
@@ -88,7 +91,7 @@ pub(super) async fn compose(
     let audit = start_audit(dir, &events)?;
     let ledger = UsageLedger::load(&dir.records)?;
     let cards = config.node.data_dir.join("cards");
-    let catalog = Arc::new(Catalog::new(&cards, members.roster.all().len() > 1));
+    let catalog = Arc::new(Catalog::new(&cards, !members.others().is_empty()));
     let (engines, pools, drain) =
         (Arc::<Engines>::default(), Arc::<Pools>::default(), Arc::default());
     let (live, outdated) =
@@ -125,7 +128,22 @@ pub(super) async fn compose(
         records::State::new(Driver::new(machines.records, clock), writer, dispatcher.clone());
     let records = supervisor.spawn("records actor", Records, state).await?;
     let purges = Arc::new(Purges::new(purge_log, block_manager.clone(), events.clone()));
-    let state = tables::State::new(Driver::new(tables, clock), peers.clone(), purges.clone());
+    let transfer = Arc::downgrade(&peers.transfer);
+    purges
+        .keepers
+        .lock()
+        .push(Box::new(move |_| transfer.upgrade().map(|it| it.forget_prompts()).is_some()));
+    let keys = listeners.credentials.keys.clone();
+    let tenants = Arc::new(Tenants::new(keys, members.clone(), dispatcher.clone(), clock));
+    let enforcer = Enforcer {
+        peers: peers.clone(),
+        tenants: tenants.clone(),
+        dispatcher: dispatcher.clone(),
+        events: events.clone(),
+        jobs: jobs.clone(),
+    };
+    let state =
+        tables::State::new(Driver::new(tables, clock), peers.clone(), purges.clone(), enforcer);
     let (current, actor) =
         (state.current.clone(), supervisor.spawn("tables actor", Tables, state).await?);
     let tables = TablesRef { actor, current, members: members.clone() };
@@ -150,7 +168,13 @@ pub(super) async fn compose(
         transfer: peers.transfer.clone(),
         tables: tables.clone(),
         orders: Orders { peers: peers.clone(), block_manager: block_manager.clone() },
-        usage: Arc::new(Accounting { ledger, records: dir.records.clone(), peers: peers.clone() }),
+        usage: Arc::new(Accounting {
+            ledger,
+            records: dir.records.clone(),
+            peers: peers.clone(),
+            config: live.clone(),
+        }),
+        tenants: tenants.clone(),
         tally: Default::default(),
         dispatcher: dispatcher.clone(),
         events: events.clone(),
@@ -164,8 +188,8 @@ pub(super) async fn compose(
         jobs: jobs.clone(),
     };
     let admissions = Admissions {
-        members: members.clone(),
-        records: dir.records.clone().into(),
+        tables: tables.clone(),
+        records: dir.records.clone(),
         dispatcher: dispatcher.clone(),
         events: events.clone(),
     };
@@ -203,15 +227,40 @@ pub(super) async fn compose(
         gossip,
         records: records.clone(),
     });
-    let manager = engine_manager(&requests, &reporter, &purges);
-    manager.balance().await;
-    reporter.report().await;
-    manager.apply();
     host.open(&services);
 
+    // Nobody is served before this node knows what was withdrawn while it was down.
+    let (peer, named) = peer.unzip();
+    let puller = Arc::new(Puller {
+        tables: tables.clone(),
+        named: named.clone().unwrap_or_default().into(),
+    });
+    puller.catch_up().await;
+    jobs.outcome()?;
+    if peer.is_none() {
+        tokens::offer_join(dir, &tables).await;
+    }
+    let reloader = Reloader {
+        args: dir.args.clone(),
+        file: Arc::new(config.clone()),
+        requests: requests.clone(),
+        manager: engine_manager(&requests, &reporter, &purges),
+        frontend: frontend.clone(),
+        audit: audit.clone(),
+        log_filter: dir.log_filter.clone(),
+        outdated: outdated.clone(),
+    };
+    reloader.publish();
+    reloader.manager.balance().await;
+    reporter.report().await;
+    reloader.manager.apply();
+    let _ = members.caught_up.set(());
+    dispatcher.to_network(network::Command::Dial(named.unwrap_or_default()));
+
     let removals = Arc::new(Removals::new(block_manager, events));
-    let view = Arc::new(View { requests: requests.clone(), records: RecordsRef::new(records) });
-    let node = Composed { supervisor, frontend, view, reporter, purges, removals, audit };
+    let view =
+        Arc::new(View { requests: requests.clone(), records: RecordsRef::new(records), purges });
+    let node = Composed { supervisor, frontend, view, reporter, removals, audit };
     let watch = Watch {
         members: members.clone(),
         catalog: catalog.clone(),
@@ -223,18 +272,9 @@ pub(super) async fn compose(
         jobs: jobs.clone(),
     };
     jobs.run("membership", watch.run(learnt));
-    jobs.run("network-receive", gossip::receive(dispatcher, received));
-    node.start_jobs(&peers, duplicates, config.cluster.advertise.clone(), peer);
+    jobs.run("network-receive", gossip::receive(dispatcher, tenants, received));
+    node.start_jobs(&peers, &puller, duplicates, config.cluster.advertise.clone(), peer);
     let (reloads, asked) = mpsc::channel(1);
-    let reloader = Reloader {
-        args: dir.args.clone(),
-        requests: requests.clone(),
-        manager,
-        frontend: node.frontend.clone(),
-        audit: node.audit.clone(),
-        log_filter: dir.log_filter.clone(),
-        outdated: outdated.clone(),
-    };
     jobs.run("reload", reloader.run(asked, hangups));
     let parts = Parts {
         admin_key,
@@ -273,14 +313,16 @@ impl Composed {
     fn start_jobs(
         &self,
         peers: &Peers,
+        puller: &Arc<Puller>,
         duplicates: Duplicates,
         advertised: Vec<SocketAddr>,
         peer: Option<String>,
     ) {
-        let Requests { local, usage, dispatcher, jobs, .. } = &*self.view.requests;
+        let Requests { local, usage, tenants, dispatcher, jobs, .. } = &*self.view.requests;
         let search = Arc::new(Search {
             members: peers.members.clone(),
             transfer: peers.transfer.clone(),
+            puller: puller.clone(),
             dispatcher: dispatcher.clone(),
             duplicates,
             drain: local.drain.clone(),
@@ -291,8 +333,10 @@ impl Composed {
         let learner = Arc::new(Learner { catalog: local.catalog.clone(), peers: peers.clone() });
         jobs.keep_running("heartbeat", &self.reporter, Reporter::run);
         jobs.keep_running("reconnect", &search, Search::run);
+        jobs.keep_running("secrets", puller, Puller::keep_secrets);
+        jobs.keep_running("quotas", tenants, Tenants::report);
         jobs.keep_running("model-cards", &learner, Learner::run);
-        jobs.keep_running("purge-settle", &self.purges, Purges::settle);
+        jobs.keep_running("purge-settle", &self.view.purges, Purges::settle);
         jobs.keep_running("removals", &self.removals, Removals::run);
         jobs.keep_running("usage", usage, Accounting::keep);
         local

@@ -10,7 +10,7 @@ pub(super) fn curl(http: &HttpConfig, mut address: SocketAddr, model: &str) -> S
     let messages = [json!({"role": "user", "content": "Why is the sky blue?"})];
     let body = json!({"model": model, "messages": messages, "max_tokens": 48, "temperature": 0});
     let body = body.to_string().replace('\'', r"'\''");
-    let key = if http.keys.is_some() { " -H \"authorization: Bearer $API_KEY\"" } else { "" };
+    let key = if http.has_keys() { " -H \"authorization: Bearer $API_KEY\"" } else { "" };
     let url = http.url(address);
     format!("curl '{url}/v1/chat/completions'{key} -H 'content-type: application/json' -d '{body}'")
 }

@@ -30,7 +30,6 @@ pub(super) fn build(
         dir.contact(),
         u64::from_le_bytes(entropy()?),
     );
-    config.issuing = membership.issuing();
     config.level = dir.level;
     dir.config.gossip.apply(&mut config);
     let (router, index, loads) = router::Router::new(router::Config {
@@ -40,10 +39,10 @@ pub(super) fn build(
     let policy = Spec::parse(&dir.config.placement.policy)?.built_in;
     let seed = u64::from_le_bytes(entropy()?);
     let requests = Context::new((dir.node(), dir.incarnation), (index, loads), policy, seed);
-    requests.shares.store(dir.config.placement.shares.clone().into());
     let gossip = gossip::Gossip::new(config, clock.now());
     let kept = disk::load(&dir.records, Clock::unix()).map_err(database_error)?;
-    let config = state::Config::new(dir.node(), dir.incarnation);
+    let mut config = state::Config::new(dir.node(), dir.incarnation);
+    config.limit.bytes = u64::from(dir.config.http.responses_mib) << 20;
     let records = state::State::new(config, clock.now(), kept);
     Ok((Machines { gossip, router, records }, requests))
 }

@@ -1,7 +1,7 @@
 //! `reload`, SIGHUP and `config check`. All that can be refused is checked first, so a reload applies whole or not
 //! at all.
 
-use crate::actors::messages::FrontendMessage;
+use crate::actors::messages::{FrontendMessage, GossipCall};
 use crate::admin::routes::ReloadCall;
 use crate::admin::types::Reloaded;
 use crate::config::{Changes, Config, EngineConfig, NodeArgs};
@@ -42,6 +42,8 @@ pub(crate) fn check(args: &NodeArgs) -> Result<(), CliError> {
 pub(super) struct Reloader {
     /// Flags and variables keep overriding the file.
     pub(super) args: NodeArgs,
+    /// The configuration in force, without the cluster's settings of tenants.
+    pub(super) file: Arc<Config>,
     pub(super) requests: Arc<Requests>,
     pub(super) manager: Arc<Manager>,
     pub(super) frontend: ActorRef<FrontendMessage>,
@@ -51,11 +53,19 @@ pub(super) struct Reloader {
 }
 
 impl Reloader {
-    pub(super) async fn run(self, mut calls: mpsc::Receiver<ReloadCall>, mut hangups: Signal) {
+    pub(super) async fn run(mut self, mut calls: mpsc::Receiver<ReloadCall>, mut hangups: Signal) {
+        let mut tenants = self.requests.tenants.settings.subscribe();
+        tenants.mark_changed();
         loop {
             let caller = tokio::select! {
                 Some(caller) = calls.recv() => Some(caller),
                 _ = hangups.recv() => None,
+                Ok(()) = tenants.changed() => {
+                    if self.publish() {
+                        self.manager.balance().await;
+                    }
+                    continue;
+                }
             };
             let outcome = self.reload().await;
             let warning = outcome.as_ref().err().map(|error| {
@@ -69,10 +79,19 @@ impl Reloader {
         }
     }
 
-    async fn reload(&self) -> Result<Reloaded, CliError> {
+    /// Makes the file and the cluster's settings of tenants the configuration in force. True if `[kv]` changes.
+    pub(super) fn publish(&self) -> bool {
+        let Requests { config: live, local, tenants, .. } = &*self.requests;
+        let mut config = Config::clone(&self.file);
+        self.outdated.set(Part::Tenants, tenants.overlay(&mut config));
+        local.context.shares.store(config.placement.shares.clone().into());
+        live.swap(config.into()).kv != live.load().kv
+    }
+
+    async fn reload(&mut self) -> Result<Reloaded, CliError> {
         let Requests { config: live, local, python, transfer, dispatcher, events, .. } =
-            &*self.requests;
-        let (args, running) = (self.args.clone(), live.load_full());
+            &*self.requests.clone();
+        let (args, running) = (self.args.clone(), self.file.clone());
         let read = move || {
             let mut config = Config::load(&args)?;
             let changes = config.follow(&running);
@@ -96,12 +115,12 @@ impl Reloader {
             python.store(placement.start_python(&config.node.data_dir).await?);
         }
 
-        live.store(config.clone());
+        self.file = config.clone();
+        self.publish();
         let _ = self.log_filter.reload(filter);
         local.context.policy.store(policy.into());
-        local.context.shares.store(placement.shares.clone().into());
         local.context.loads.set_params(placement.params());
-        dispatcher.configure_gossip(config.gossip.clone());
+        dispatcher.to_gossip(GossipCall::Intervals(config.gossip.clone()));
         transfer.set_throttle(config.transfer.throttle_bytes_s());
         self.audit.keep_for(config.audit.keep());
         let (reply, refreshed) = oneshot::channel();
@@ -114,7 +133,10 @@ impl Reloader {
         let warning =
             format!("restart the node to apply the change of {}", need_restart.join(", "));
         self.outdated.set(Part::Restart, (!need_restart.is_empty()).then_some(warning));
-        events.publish(Event::Reloaded { changed: applied.clone(), max_age_s: config.max_ages() });
+        events.publish(Event::Reloaded {
+            changed: applied.clone(),
+            max_age_s: live.load().max_ages(),
+        });
         let [applied, need_restart] =
             [applied, need_restart].map(|keys| keys.into_iter().map(String::from).collect());
         Ok(Reloaded { applied, need_restart, starting, stopping })

@@ -3,7 +3,7 @@
 use crate::actors::messages::FrontendMessage;
 use crate::clock::Clock;
 use crate::cluster::membership::Membership;
-use crate::cluster::network;
+use crate::config::HttpConfig;
 use crate::data_dir::DataDir;
 use crate::events::Event;
 use crate::requests::entry::Requests;
@@ -16,6 +16,7 @@ use frontend::Cluster;
 use ractor::ActorRef;
 use std::io::Write;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{sleep, timeout};
@@ -36,14 +37,13 @@ pub(super) async fn run(
     if membership.renew(Clock::unix()) {
         dir.save(&membership)?;
     }
-    let (cluster, (peer, addresses)) = (membership.cluster(), peer.unzip());
+    let cluster = membership.cluster();
     dir.config.warn();
     let base = Base::open(&dir, membership).await?;
-    base.dispatcher.to_network(network::Command::Dial(addresses.unwrap_or_default()));
     let address = base.listeners.local()?;
     let [term, int] = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
     let (node, routes) = compose(&dir, base, peer, hangups).await?;
-    let Requests { jobs, local, config, .. } = &*node.view.requests;
+    let Requests { jobs, local, config, tenants, .. } = &*node.view.requests;
     if let (Ok(term), Ok(int)) = (term, int) {
         jobs.run("signals", follow_signals(term, int, node.frontend.clone()));
     }
@@ -51,7 +51,8 @@ pub(super) async fn run(
     let loaded = jobs.stop().run_until_cancelled(loaded(&node)).await;
     match loaded {
         Some(Ok(())) => {
-            let http = &config.load().http;
+            let require_keys = tenants.keys.are_required();
+            let http = &HttpConfig { require_keys, ..config.load().http.clone() };
             if let Some(model) = node.view.models().first() {
                 tracing::info!("try it: {}", example::curl(http, address, &model.name));
             }
@@ -89,7 +90,7 @@ async fn loaded(node: &Composed) -> Result<(), CliError> {
 
 /// Waits until a node without an engine knows a model of other members, if there are any.
 async fn knows_a_model(view: &View) {
-    let alone = view.requests.local.members.roster.all().len() < 2;
+    let alone = view.requests.local.members.others().is_empty();
     let ready = async {
         while view.readiness().is_err() {
             sleep(Duration::from_millis(20)).await;
@@ -111,19 +112,27 @@ async fn follow_signals(mut term: Signal, mut int: Signal, frontend: ActorRef<Fr
 }
 
 async fn stop(node: Composed) -> Result<(), CliError> {
-    let Requests { jobs, usage, transfer, events, local, .. } = &*node.view.requests;
+    let Requests { jobs, usage, tables, transfer, events, local, .. } = &*node.view.requests;
     let late = jobs.finish(STOP_WITHIN).await;
     if !late.is_empty() {
         tracing::warn!("stopping although these still run: {}", late.join(", "));
     }
     usage.hand_over().await;
+    if local.members.leaves.load(Ordering::Relaxed) && !local.members.others().is_empty() {
+        match tables.command(tables::Command::Leave).await {
+            Ok(()) => drop(timeout(STOP_WITHIN, tables.share_with_all()).await),
+            Err(error) => {
+                tracing::warn!(%error, "could not record the leaving; run `dynamo-node nodes remove` on a member");
+            }
+        }
+    }
     transfer.close().await;
     if local.block_manager.flush().await {
-        node.purges.note_applied(node.purges.log.count()).await;
+        node.view.purges.note_applied(node.view.purges.log.count()).await;
     }
     node.removals.report().await;
     events.publish(Event::Stop);
-    let _ = timeout(STOP_WITHIN, node.audit.page(None)).await;
+    let _ = timeout(STOP_WITHIN, node.audit.flush()).await;
     node.supervisor.stop().await;
     jobs.outcome()
 }

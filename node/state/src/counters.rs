@@ -75,6 +75,8 @@ pub struct Stats {
     pub bytes: u64,
     /// The same by kind, in the order of [`RecordKind::ALL`].
     pub kinds: [Held; RecordKind::ALL.len()],
+    /// Records that have gone to make room for others, since the start.
+    pub displaced: u64,
     /// Calls under way, or waiting for their turn.
     pub ops: u64,
     /// Writes and erasures that the disk has not taken.

@@ -19,6 +19,8 @@ pub enum In {
         value: Vec<u8>,
         /// Cut to [`protocol::state::TTL_MAX`].
         ttl: Span,
+        /// See [`protocol::state::Version::group`].
+        group: u32,
     },
     /// Read a record; answered by [`Answer::Got`].
     Get {

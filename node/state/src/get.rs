@@ -21,6 +21,7 @@ pub(crate) enum Purpose {
         call: u64,
         value: Vec<u8>,
         ttl: Span,
+        group: u32,
     },
 }
 
@@ -250,9 +251,9 @@ impl State {
                 let answer = Answer::Got(Ok(Found { value, confirmed }));
                 out.push(Out::Answer { call, answer });
             }
-            Purpose::Put { call, value, ttl } => {
+            Purpose::Put { call, value, ttl, group } => {
                 let counter = newest_seen.map_or(0, |newest| newest.version.counter);
-                let version = self.version_above(counter);
+                let version = self.version_above(counter, group);
                 let record = Record { id: read.id, version, deleted: false, ttl, value };
                 self.begin_write(now, Caller::Put(call), record, read.call_until, out);
             }

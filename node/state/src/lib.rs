@@ -26,9 +26,8 @@
 //!   So it lives longer than any record can. A later write that takes its place leaves one again when
 //!   it goes (see `floor.rs`).
 //! - Calls that write one record at one node take turns, each within its own time.
-//! - Every collection has a limit (see [`config`]); where a kind has no room the record goes that
-//!   would expire first. Clients of a stored response that is old lose it before those of a new one
-//!   cannot store theirs. Deletions have their own room, so that they take none from what lives; of
+//! - Every collection has a limit (see [`config`]); where a kind has no room, the largest tenant
+//!   loses the record that would expire first. Deletions have their own room, so that they take none from what lives; of
 //!   too many the oldest is forgotten. What went for room counts as held when owners compare.
 //! - The disk is told only so much before it has answered; the rest waits in the table, and what the
 //!   disk did not take is tried again.

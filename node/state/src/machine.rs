@@ -109,7 +109,7 @@ impl State {
 
     fn take(&mut self, now: Time, input: In, out: &mut Vec<Out>) {
         match input {
-            In::Put { call, id, value, ttl } => {
+            In::Put { call, id, value, ttl, group } => {
                 self.counters.puts += 1;
                 let refused = match value.len() {
                     long if long > VALUE_MAX => Some(StateError::TooLong(long)),
@@ -119,7 +119,7 @@ impl State {
                 if let Some(error) = refused {
                     return out.push(Out::Answer { call, answer: Answer::Put(Err(error)) });
                 }
-                let wish = Wish::Put { value, ttl: ttl.min(TTL_MAX).max(Span(1)) };
+                let wish = Wish::Put { value, ttl: ttl.min(TTL_MAX).max(Span(1)), group };
                 let until = now + self.config.within;
                 self.take_turn(now, Call { number: call, id, wish, until }, out);
             }
@@ -165,7 +165,7 @@ impl State {
 
     /// A deletion of what was found at `counter`.
     pub(crate) fn deletion(&mut self, id: RecordId, counter: u64) -> Record {
-        let version = self.version_above(counter);
+        let version = self.version_above(counter, 0);
         Record { id, version, deleted: true, ttl: DELETED_TTL, value: Vec::new() }
     }
 

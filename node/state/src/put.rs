@@ -45,8 +45,8 @@ impl Write {
 
 impl State {
     /// A version above what was seen, unlike any other.
-    pub(crate) fn version_above(&mut self, counter: u64) -> Version {
-        let write = self.number();
+    pub(crate) fn version_above(&mut self, counter: u64, group: u32) -> Version {
+        let write = u64::from(group) << 32 | u64::from(self.number() as u32);
         Version { counter: counter.saturating_add(1), writer: self.config.node, write }
     }
 
@@ -144,7 +144,7 @@ impl State {
         if !is_asked || version <= write.record.version || write.bumps >= BUMPS_MAX {
             return;
         }
-        let above = self.version_above(version.counter);
+        let above = self.version_above(version.counter, write.record.version.group());
         self.counters.bumps += 1;
         if let Some(write) = self.writes.get_mut(&op) {
             write.bumps += 1;

@@ -85,13 +85,28 @@ pub(crate) enum Taken {
     NoRoom(Place),
 }
 
+/// A kind, whether these are deletions, and [`Version::group`]. All deletions are one group.
+type Group = (RecordKind, bool, u32);
+
+fn group(id: &RecordId, deleted: bool, version: &Version) -> Group {
+    (id.kind, deleted, if deleted { 0 } else { version.group() })
+}
+
+#[derive(Debug, Default)]
+struct Grouped {
+    /// What would expire first comes first.
+    places: BTreeSet<Place>,
+    bytes: u64,
+}
+
 /// See the module's text.
 #[derive(Debug)]
 pub(crate) struct Table {
     limit: Limit,
     entries: BTreeMap<RecordId, Entry>,
     ends: BTreeSet<(Time, RecordId)>,
-    goes_first: BTreeSet<Place>,
+    groups: BTreeMap<Group, Grouped>,
+    displaced: u64,
     used: BTreeMap<RecordKind, Held>,
     pub(crate) refused: Refused,
     /// Buckets in which something changed since it was last asked.
@@ -116,7 +131,8 @@ impl Table {
             limit,
             entries: BTreeMap::new(),
             ends: BTreeSet::new(),
-            goes_first: BTreeSet::new(),
+            groups: BTreeMap::new(),
+            displaced: 0,
             used: BTreeMap::new(),
             refused: Refused::default(),
             changed: BTreeSet::new(),
@@ -161,9 +177,9 @@ impl Table {
         self.used.entry(kind).or_default()
     }
 
-    /// What must go for a newcomer of so many bytes: those that would expire before it, of its kind,
-    /// deletions for deletions. `None`: that is not enough.
-    fn victims(&self, newcomer: Place, bytes: u64) -> Option<Vec<RecordId>> {
+    /// What must go for a newcomer of so many bytes: of the largest group of its kind, those that would expire first.
+    /// `None` if that would be the newcomer.
+    fn victims(&self, newcomer: Place, own: Group, bytes: u64) -> Option<Vec<RecordId>> {
         let (kind, deleted, _, id) = newcomer;
         let used = self.used.get(&kind).copied().unwrap_or_default();
         let before = self.entries.get(&id).filter(|before| before.deleted == deleted);
@@ -179,12 +195,29 @@ impl Table {
             let all = used.bytes.saturating_sub(replaced) + bytes + held * RECORD_BYTES;
             too_long = all.saturating_sub(self.limit.bytes);
         }
-        let first = (kind, deleted, Time::ZERO, bucket_ends(0).0);
-        let mut going = self.goes_first.range(first..newcomer.max(first));
         let mut victims = Vec::new();
+        if too_many == 0 && too_long == 0 {
+            return Some(victims);
+        }
+        let (by_bytes, none) = (too_long > 0, Grouped::default());
+        let size = |records: u64, bytes: u64| {
+            if by_bytes { bytes + records * RECORD_BYTES } else { records }
+        };
+        let others = self.groups.range((kind, deleted, 0)..=(kind, deleted, u32::MAX));
+        let others = others.filter(|(group, _)| **group != own).map(|(_, it)| (it, false));
+        let all = others.chain([(self.groups.get(&own).unwrap_or(&none), true)]);
+        let mut all: Vec<_> = all
+            .map(|(it, is_own)| {
+                let total =
+                    size(it.places.len() as u64, it.bytes) + u64::from(is_own) * size(1, bytes);
+                (total, it.places.iter().take_while(move |place| !is_own || **place < newcomer))
+            })
+            .collect();
         while too_many > 0 || too_long > 0 {
+            let (total, going) = all.iter_mut().max_by_key(|(total, _)| *total)?;
             let (.., goes) = going.find(|place| place.3 != id)?;
             let freed = self.entries.get(goes).map_or(0, |entry| entry.value.len() as u64);
+            *total = total.saturating_sub(size(1, freed));
             too_many = too_many.saturating_sub(1);
             too_long = too_long.saturating_sub(freed + RECORD_BYTES);
             victims.push(*goes);
@@ -271,7 +304,8 @@ impl Table {
         let most = if record.deleted { DELETED_TTL } else { TTL_MAX };
         let expires = now + record.ttl.min(most);
         let (place, bytes) = ((id.kind, record.deleted, expires, id), record.value.len() as u64);
-        let Some(victims) = self.victims(place, bytes) else {
+        let group = group(&id, record.deleted, &record.version);
+        let Some(victims) = self.victims(place, group, bytes) else {
             // An earlier value stays: nothing says that this write is kept anywhere. But what is
             // known to be deleted goes, also where that cannot be remembered.
             if record.deleted && self.remove(&id).is_some() {
@@ -282,6 +316,7 @@ impl Table {
         for goes in victims {
             if let Some(entry) = self.let_go(now, &goes, evicted) {
                 self.refuse(entry.place(goes), entry.version, entry.value.len() as u64);
+                self.displaced += u64::from(!entry.deleted);
                 evicted.push(goes);
             }
         }
@@ -291,7 +326,9 @@ impl Table {
         }
         self.changed.insert(id.key.place[0]);
         self.ends.insert((expires, id));
-        self.goes_first.insert(place);
+        let grouped = self.groups.entry(group).or_default();
+        grouped.places.insert(place);
+        grouped.bytes += bytes;
         let used = self.usage(id.kind);
         used.bytes += bytes;
         *(if record.deleted { &mut used.deletions } else { &mut used.records }) += 1;
@@ -341,7 +378,13 @@ impl Table {
         let entry = self.entries.remove(id)?;
         self.changed.insert(id.key.place[0]);
         self.ends.remove(&(entry.expires, *id));
-        self.goes_first.remove(&entry.place(*id));
+        let group = group(id, entry.deleted, &entry.version);
+        let grouped = self.groups.entry(group).or_default();
+        grouped.places.remove(&entry.place(*id));
+        grouped.bytes = grouped.bytes.saturating_sub(entry.value.len() as u64);
+        if grouped.places.is_empty() {
+            self.groups.remove(&group);
+        }
         let used = self.usage(id.kind);
         used.bytes = used.bytes.saturating_sub(entry.value.len() as u64);
         let count = if entry.deleted { &mut used.deletions } else { &mut used.records };
@@ -356,6 +399,7 @@ impl Table {
 
     /// Adds what is held to `stats`.
     pub(crate) fn count(&self, stats: &mut Stats) {
+        stats.displaced = self.displaced;
         for (kind, used) in &self.used {
             if let Some(place) = stats.kinds.get_mut(usize::from(kind.number())) {
                 *place = *used;

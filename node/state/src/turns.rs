@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 /// What a call wants.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Wish {
-    Put { value: Vec<u8>, ttl: Span },
+    Put { value: Vec<u8>, ttl: Span, group: u32 },
     Delete,
 }
 
@@ -81,14 +81,20 @@ impl State {
     fn begin_call(&mut self, now: Time, call: Call, out: &mut Vec<Out>) {
         let Call { number, id, wish, until } = call;
         match wish {
-            Wish::Put { value, ttl } if self.is_settled(now) => {
+            Wish::Put { value, ttl, group } if self.is_settled(now) => {
                 let counter = self.table.get(now, &id).map_or(0, |held| held.version.counter);
-                let version = self.version_above(counter);
+                let version = self.version_above(counter, group);
                 let record = Record { id, version, deleted: false, ttl, value };
                 self.begin_write(now, Caller::Put(number), record, until, out);
             }
-            Wish::Put { value, ttl } => {
-                self.begin_read(now, Purpose::Put { call: number, value, ttl }, id, until, out);
+            Wish::Put { value, ttl, group } => {
+                self.begin_read(
+                    now,
+                    Purpose::Put { call: number, value, ttl, group },
+                    id,
+                    until,
+                    out,
+                );
             }
             Wish::Delete => self.begin_read(now, Purpose::Delete(number), id, until, out),
         }

@@ -1,14 +1,19 @@
 //! Decides what is stored, and who is called.
 
+use crate::access::Access;
+use crate::commands::{Command, Refusal};
 use crate::messages::{Batch, In, Member, Out};
 use crate::peer::{Peer, Progress};
+use crate::pulls::least_accused;
 use crate::replica::{PURGE_PAGE, Replica, covers};
+use protocol::access::Secrets;
 use protocol::id::{Incarnation, NodeId};
 use protocol::kv::{Call, Reply, Tombstone};
 use protocol::machine::Machine;
 use protocol::sign::Keypair;
-use protocol::tables::{Author, Change, Entry, Exchange, Heads};
+use protocol::tables::{Author, BODY_MAX, Change, Entry, Exchange, Heads, Pull, Pulled};
 use protocol::time::{Span, Time};
+use protocol::trust::MemberCert;
 use protocol::wire::handshake::VERSION_6;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,6 +24,7 @@ const PAUSE: Span = Span::millis(500);
 const CATCH_UP_WITHIN: Span = Span::secs(2);
 /// Calls of members that may wait for the disk.
 const QUEUE_MAX: usize = 1024;
+const GONE: &str = "it is no member any more";
 
 /// Who this node is.
 #[derive(Debug)]
@@ -29,12 +35,19 @@ pub struct Config {
     pub incarnation: Incarnation,
     /// The newest wire version that it speaks; lower only in the simulator.
     pub version: u16,
+    /// Proves that it is an issuer, if it is.
+    pub cert: MemberCert,
+    /// The keys that it holds.
+    pub secrets: Secrets,
 }
 
 /// Why something is stored.
 #[derive(Debug)]
 enum Cause {
     Purge(u64),
+    Command(u64, Option<Box<Command>>),
+    /// One answer to a pull, those still to be stored, and how many had news.
+    Pull(u64, VecDeque<Pulled>, u64),
     /// A peer with these heads has called.
     Exchange(u64, Heads),
     /// A peer of wire version 6 has called, and wants the log from this position.
@@ -60,7 +73,7 @@ pub struct Tables {
 impl Tables {
     /// With what the disk holds.
     pub fn new(config: Config, stored: Batch) -> Self {
-        let mut replica = Replica::default();
+        let mut replica = Replica::new(config.cert.cluster, config.secrets.clone());
         replica.add(stored);
         let (peers, queue, catching_up) = Default::default();
         Self { config, replica, peers, queue, storing: None, caught_up: false, catching_up }
@@ -69,6 +82,26 @@ impl Tables {
     /// How many entries of each author are stored here.
     pub fn heads(&self) -> Heads {
         self.replica.heads()
+    }
+
+    /// Who has access.
+    pub fn access(&self) -> &Access {
+        &self.replica.access
+    }
+
+    /// The keys that this node holds.
+    pub fn secrets(&self) -> &Secrets {
+        &self.replica.secrets
+    }
+
+    /// What to ask of members that are not connected. If it wants secrets, those that are connected are asked too.
+    pub fn pull(&self) -> Pull {
+        Pull { heads: self.heads(), wants: self.replica.wanted(&self.config.cert.node) }
+    }
+
+    /// Answers a node whose key the connection has proved. Its pull is not read if it is known to be gone.
+    pub fn answer(&self, from: &NodeId, pull: Option<&Pull>) -> Pulled {
+        self.replica.answer(from, pull)
     }
 
     /// The members that have applied all purges known here, with their incarnations; `None` if there is no purge.
@@ -101,6 +134,10 @@ impl Tables {
         self.storing.as_ref().is_some_and(|(batch, _)| !batch.tombstones.is_empty())
     }
 
+    fn is_gone(&self, node: &NodeId) -> bool {
+        self.access().gone().contains_key(node)
+    }
+
     fn change_peer(&mut self, node: NodeId, change: impl FnOnce(&mut Peer)) -> &mut Peer {
         let peer = self.peers.entry(node).or_default();
         change(peer);
@@ -111,6 +148,7 @@ impl Tables {
     fn asked(&mut self, call: u64, from: NodeId, what: Call, out: &mut Vec<Out>) {
         let refuse = |why: &str| Out::Reply(call, Reply::Failed(why.into()));
         match what {
+            _ if self.is_gone(&from) => out.push(refuse("the caller is no member any more")),
             _ if self.queue.len() >= QUEUE_MAX => out.push(refuse("its disk is too slow")),
             Call::Tables(Exchange { heads, entries }) if self.config.version > VERSION_6 => {
                 self.change_peer(from, |peer| {
@@ -141,6 +179,7 @@ impl Tables {
         let Some(peer) = self.peers.get(&from) else { return };
         let Some((_, confirmed)) = peer.calling else { return };
         let (batch, progress, is_full) = match reply {
+            _ if self.is_gone(&from) => return self.call_failed(now, from, GONE, out),
             Ok(Reply::Tables(Exchange { heads, entries })) => {
                 (Batch { entries, ..Batch::default() }, Progress::Heads(heads), false)
             }
@@ -162,32 +201,79 @@ impl Tables {
     fn call_failed(&mut self, now: Time, node: NodeId, why: &str, out: &mut Vec<Out>) {
         let peer =
             self.change_peer(node, |peer| (peer.calling, peer.call_at) = (None, now + PAUSE));
-        out.extend(peer.waiting.drain(..).map(|call| Out::Done(call, Err(why.into()))));
+        out.extend(
+            peer.waiting.drain(..).map(|call| Out::Done(call, Err(Refusal::Other(why.into())))),
+        );
     }
 
-    /// Entries of this run for these purges.
-    fn sign(&self, tombstones: Vec<Tombstone>) -> Vec<Entry> {
-        let Config { keypair, incarnation, version } = &self.config;
+    /// Entries of this run for these changes.
+    fn sign(&self, changes: impl IntoIterator<Item = Change>) -> Vec<Entry> {
+        let Config { keypair, incarnation, version, .. } = &self.config;
         let last =
             self.heads().get(&Author { node: keypair.node(), incarnation: *incarnation }).copied();
-        let entry = |(number, tombstone)| {
-            let body = protocol::wire::encode(&Change::Purge(tombstone)).unwrap_or_default();
-            Entry::sign(keypair, *incarnation, number, body)
+        let entry = |(number, change)| {
+            Entry::sign(
+                keypair,
+                *incarnation,
+                number,
+                protocol::wire::encode(&change).unwrap_or_default(),
+            )
         };
-        (last.unwrap_or(0) + 1..)
-            .zip(tombstones)
-            .filter(|_| *version > VERSION_6)
-            .map(entry)
-            .collect()
+        (last.unwrap_or(0) + 1..).zip(changes).filter(|_| *version > VERSION_6).map(entry).collect()
+    }
+
+    /// What is to be stored for a command.
+    fn carry_out(&self, command: Command) -> Result<Batch, Refusal> {
+        let is_older = |it: &Member| it.is_up && it.version.is_some_and(|it| it <= VERSION_6);
+        let mut older = self.peers.iter().filter(|(_, peer)| is_older(&peer.member));
+        if let Some((node, _)) = older.find(|(node, _)| command.needs_all(node)) {
+            return Err(Refusal::OlderMember(*node));
+        }
+        let secrets = if let Command::Rotate(it, _) = &command { Some(it.clone()) } else { None };
+        let orders = command.orders(self.access(), &self.config.cert)?;
+        let entries = self.sign(orders.into_iter().map(Change::Access));
+        if entries.iter().any(|entry| entry.body.len() > BODY_MAX) {
+            let why = "it is too large for an entry; name fewer models, or remove the members that are dead";
+            return Err(Refusal::Other(why.into()));
+        }
+        Ok(Batch { entries, secrets, ..Batch::default() })
+    }
+
+    /// What is to be stored of the answer to a pull.
+    fn pulled(&self, answer: Pulled, out: &mut Vec<Out>) -> Batch {
+        let me = self.config.cert.node;
+        match answer {
+            Pulled::News { entries, secrets, .. } => {
+                let secrets = secrets.filter(|it| self.replica.takes(&me, it));
+                Batch { entries, secrets, ..Batch::default() }
+            }
+            Pulled::Removed(proof) => {
+                out.extend(self.replica.remover(&me, &proof).map(Out::Removed));
+                Batch::default()
+            }
+        }
     }
 
     fn store_next(&mut self, now: Time, out: &mut Vec<Out>) {
         while self.storing.is_none()
-            && let Some((mut offered, cause)) = self.queue.pop_front()
+            && let Some((mut offered, mut cause)) = self.queue.pop_front()
         {
-            match cause {
-                Cause::Purge(_) => offered.entries = self.sign(offered.tombstones.clone()),
-                Cause::Adoption => offered.entries = self.sign(self.replica.uncarried()),
+            let purges = |all: Vec<Tombstone>| self.sign(all.into_iter().map(Change::Purge));
+            match &mut cause {
+                Cause::Purge(_) => offered.entries = purges(offered.tombstones.clone()),
+                Cause::Adoption => offered.entries = purges(self.replica.uncarried()),
+                Cause::Pull(_, answers, _) => {
+                    offered =
+                        answers.pop_front().map(|it| self.pulled(it, out)).unwrap_or_default();
+                }
+                Cause::Command(call, command) => match command.take().map(|it| self.carry_out(*it))
+                {
+                    Some(Err(refusal)) => {
+                        out.push(Out::Done(*call, Err(refusal)));
+                        continue;
+                    }
+                    batch => offered = batch.and_then(Result::ok).unwrap_or_default(),
+                },
                 _ => {}
             }
             match self.replica.news(offered) {
@@ -203,9 +289,14 @@ impl Tables {
     fn stored(&mut self, now: Time, result: Result<u64, String>, out: &mut Vec<Out>) {
         let Some((batch, cause)) = self.storing.take() else { return };
         if result.is_ok() {
-            self.replica.add(batch);
-            let (heads, is_own) =
-                (self.heads(), matches!(cause, Cause::Purge(_) | Cause::Adoption));
+            let (me, has_secrets) = (self.config.cert.node, batch.secrets.is_some());
+            let orders = self.replica.add(batch);
+            if has_secrets || !orders.is_empty() {
+                out.push(Out::Access(orders));
+                out.extend(self.access().gone().get(&me).copied().map(Out::Removed));
+            }
+            let heads = self.heads();
+            let is_own = matches!(cause, Cause::Purge(_) | Cause::Adoption | Cause::Command(..));
             for peer in self.peers.values_mut() {
                 if peer.has_all {
                     peer.call_at = if is_own { now } else { now + PAUSE };
@@ -226,7 +317,19 @@ impl Tables {
         out: &mut Vec<Out>,
     ) {
         match (cause, result) {
-            (Cause::Purge(call), result) => out.push(Out::Done(call, result)),
+            (Cause::Purge(call) | Cause::Command(call, _), result) => {
+                out.push(Out::Done(call, result.map_err(Refusal::Other)));
+            }
+            (Cause::Pull(call, answers, count), result) => {
+                let count = count + u64::from(news && result.is_ok());
+                match answers.is_empty() {
+                    true => out.push(Out::Done(call, Ok(count))),
+                    false => {
+                        self.queue
+                            .push_front((Batch::default(), Cause::Pull(call, answers, count)));
+                    }
+                }
+            }
             (Cause::Exchange(call, _) | Cause::Purges(call, _), Err(why)) => {
                 out.push(Out::Reply(call, Reply::Failed(why)));
             }
@@ -273,7 +376,10 @@ impl Tables {
         (callable && peer.calling.is_none() && wanted).then_some(peer.call_at)
     }
 
-    fn call(&mut self, node: NodeId, out: &mut Vec<Out>) {
+    fn call(&mut self, now: Time, node: NodeId, out: &mut Vec<Out>) {
+        if self.is_gone(&node) {
+            return self.call_failed(now, node, GONE, out);
+        }
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.calling.is_none()) else {
             return;
         };
@@ -316,9 +422,17 @@ impl Machine for Tables {
                     Cause::Purge(call),
                 ));
             }
+            In::Command(call, command) => {
+                self.queue.push_back((Batch::default(), Cause::Command(call, Some(command))));
+            }
+            In::Pulled(call, mut answers) => {
+                answers.retain(|(node, _)| !self.is_gone(node));
+                let cause = Cause::Pull(call, least_accused(answers).into(), 0);
+                self.queue.push_back((Batch::default(), cause));
+            }
             In::Share(call, node) => {
                 if !self.change_peer(node, |peer| peer.waiting.push(call)).has_all {
-                    self.call(node, out);
+                    self.call(now, node, out);
                 }
             }
             In::CatchUp(call) => self.catching_up.push((now + CATCH_UP_WITHIN, call)),
@@ -345,7 +459,7 @@ impl Machine for Tables {
                 .and_then(|peer| self.next_call(peer))
                 .is_some_and(|at| at <= now)
             {
-                self.call(node, out);
+                self.call(now, node, out);
             }
         }
     }

@@ -1,9 +1,11 @@
 //! Inputs and outputs of [`crate::Tables`].
 
+use crate::commands::{Command, Refusal};
+use protocol::access::{Order, Secrets};
 use protocol::event::{MemberState, MemberView};
 use protocol::id::{Incarnation, NodeId};
 use protocol::kv::{Call, Reply, Tombstone};
-use protocol::tables::Entry;
+use protocol::tables::{Entry, Pulled};
 
 /// What the tables need to know of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -26,10 +28,12 @@ impl From<&MemberView> for Member {
 /// What a node holds on disk, or is to add.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Batch {
-    /// Each author's in order.
+    /// In the order of their arrival, which the disk must keep.
     pub entries: Vec<Entry>,
     /// The purges among them, and those from peers of wire version 6, in the order in which they came.
     pub tombstones: Vec<Tombstone>,
+    /// They replace those that the node has.
+    pub secrets: Option<Secrets>,
 }
 
 /// The numbers are the callers' own.
@@ -39,6 +43,10 @@ pub enum In {
     Member(NodeId, Member),
     /// A purge is ordered here. [`Out::Done`] follows when it is applied here.
     Purge(u64, Tombstone),
+    /// Access is changed here. [`Out::Done`] follows when that is stored here.
+    Command(u64, Box<Command>),
+    /// The answers to [`crate::Tables::pull`]. [`Out::Done`] follows with the number of those that had news.
+    Pulled(u64, Vec<(NodeId, Pulled)>),
     /// [`Out::Done`] follows when this member has applied all that is known here, or cannot be told.
     Share(u64, NodeId),
     /// [`Out::Done`] follows when this node has learned what one member knows, or has waited long enough.
@@ -60,6 +68,10 @@ pub enum Out {
     Reply(u64, Reply),
     /// Write all or nothing, then apply the purges. There is one batch at a time.
     Store(Batch),
-    /// With the number of removed blocks for a purge, and 0 otherwise.
-    Done(u64, Result<u64, String>),
+    /// These orders now count, each with its author, or there are new secrets.
+    Access(Vec<(NodeId, Order)>),
+    /// This node was removed by that one, or has left.
+    Removed(NodeId),
+    /// With the number of removed blocks for a purge.
+    Done(u64, Result<u64, Refusal>),
 }

@@ -1,22 +1,34 @@
 //! What this node has stored.
 
+use crate::access::Access;
 use crate::messages::Batch;
 use crate::purge_log::PurgeLog;
+use protocol::access::{Order, Secrets};
+use protocol::id::{ClusterId, NodeId};
 use protocol::kv::Tombstone;
 use protocol::tables::{Author, Change, Entry, Exchange, Heads};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Entries in one call. With the longest bodies they fill half a frame.
-pub(crate) const PAGE: usize = 256;
+/// Entries in one call, and the bytes of their bodies.
+pub(crate) const PAGE: usize = 1024;
+const PAGE_BYTES: usize = 512 << 10;
 /// Tombstones in one call of wire version 6. A full page tells that more follow.
 pub(crate) const PURGE_PAGE: usize = 1024;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Replica {
-    entries: BTreeMap<Author, Vec<Entry>>,
+    /// In the order of arrival. Entries are passed on in this order, so each follows all that its author knew.
+    log: Vec<Entry>,
+    /// Where each author's entries are in the log.
+    positions: BTreeMap<Author, Vec<usize>>,
     pub(crate) purges: PurgeLog,
     /// An entry that carries each purge. Those of older releases have none at first.
     carriers: BTreeMap<u128, (Author, u64)>,
+    pub(crate) access: Access,
+    pub(crate) secrets: Secrets,
+    /// Where the order is that ended a membership, and the one with which an issuer proved itself.
+    removals: BTreeMap<NodeId, usize>,
+    proofs: BTreeMap<NodeId, usize>,
 }
 
 fn head(heads: &Heads, author: &Author) -> u64 {
@@ -29,31 +41,90 @@ pub(crate) fn covers(of: &Heads, other: &Heads) -> bool {
 }
 
 fn tombstone(entry: &Entry) -> Option<Tombstone> {
-    entry.change().map(|Change::Purge(tombstone)| tombstone)
+    if let Change::Purge(tombstone) = entry.change()? { Some(tombstone) } else { None }
 }
 
 impl Replica {
-    pub(crate) fn add(&mut self, Batch { entries, tombstones }: Batch) {
+    pub(crate) fn new(cluster: ClusterId, secrets: Secrets) -> Self {
+        let access = Access::new(cluster, secrets.key);
+        let (log, positions, purges, carriers, removals, proofs) = Default::default();
+        Self { log, positions, purges, carriers, access, secrets, removals, proofs }
+    }
+
+    /// Returns the orders that count, with their authors.
+    pub(crate) fn add(
+        &mut self,
+        Batch { entries, tombstones, secrets }: Batch,
+    ) -> Vec<(NodeId, Order)> {
         self.purges.extend(tombstones);
-        for entry in entries {
-            if let Some(tombstone) = tombstone(&entry).filter(|it| self.purges.contains(it.id)) {
-                self.carriers.entry(tombstone.id).or_insert((entry.author, entry.number));
-            }
-            self.entries.entry(entry.author).or_default().push(entry);
+        if let Some(secrets) = secrets {
+            self.secrets = secrets;
         }
+        let mut orders = Vec::new();
+        for entry in entries {
+            let (by, position) = (entry.author.node, self.log.len());
+            match entry.change() {
+                Some(Change::Purge(tombstone)) if self.purges.contains(tombstone.id) => {
+                    self.carriers.entry(tombstone.id).or_insert((entry.author, entry.number));
+                }
+                Some(Change::Access(order)) if self.access.apply(&entry, order.clone()) => {
+                    match order {
+                        Order::Leave => self.removals.insert(by, position),
+                        Order::Remove(node, _) => self.removals.insert(node, position),
+                        Order::Issuer(..) => self.proofs.insert(by, position),
+                        _ => None,
+                    };
+                    orders.push((by, order));
+                }
+                _ => {}
+            }
+            self.positions.entry(entry.author).or_default().push(position);
+            self.log.push(entry);
+        }
+        orders
     }
 
     pub(crate) fn heads(&self) -> Heads {
-        self.entries.iter().map(|(author, entries)| (*author, entries.len() as u64)).collect()
+        self.positions.iter().map(|(author, all)| (*author, all.len() as u64)).collect()
+    }
+
+    /// The next entries for a node with these heads.
+    pub(crate) fn lacking(&self, theirs: &Heads) -> Vec<Entry> {
+        let lacking = self
+            .positions
+            .iter()
+            .filter_map(|(author, all)| all.get(head(theirs, author) as usize..));
+        let mut next: Vec<usize> = lacking.flat_map(|all| all.iter().take(PAGE)).copied().collect();
+        next.sort_unstable();
+        let mut bytes = 0;
+        let entries = next.into_iter().take(PAGE).filter_map(|position| self.log.get(position));
+        let fits = |entry: &&Entry| {
+            bytes += entry.body.len();
+            bytes <= PAGE_BYTES
+        };
+        entries.take_while(fits).cloned().collect()
     }
 
     /// For a peer with these heads; without entries if they are not known.
     pub(crate) fn exchange(&self, theirs: Option<&Heads>) -> Exchange {
-        let lacking = self
-            .entries
-            .iter()
-            .filter_map(|(author, entries)| entries.get(head(theirs?, author) as usize..));
-        Exchange { heads: self.heads(), entries: lacking.flatten().take(PAGE).cloned().collect() }
+        Exchange {
+            heads: self.heads(),
+            entries: theirs.map(|it| self.lacking(it)).unwrap_or_default(),
+        }
+    }
+
+    /// The members whose end a node with these heads has not heard of.
+    pub(crate) fn removed_beyond(&self, theirs: &Heads) -> Vec<NodeId> {
+        let is_new = |entry: &Entry| entry.number > head(theirs, &entry.author);
+        let all = self.removals.iter().filter(|(_, at)| self.log.get(**at).is_some_and(is_new));
+        all.map(|(node, _)| *node).collect()
+    }
+
+    /// The order that ended a membership, and its author's proof of being an issuer.
+    pub(crate) fn proof_of_removal(&self, node: &NodeId) -> Vec<Entry> {
+        let removal = self.removals.get(node).and_then(|at| self.log.get(*at));
+        let proof = removal.and_then(|it| self.log.get(*self.proofs.get(&it.author.node)?));
+        removal.into_iter().chain(proof).cloned().collect()
     }
 
     pub(crate) fn purge_page(&self, from: u64) -> Vec<Tombstone> {
@@ -63,6 +134,7 @@ impl Replica {
     /// What of `offered` is new and follows without a gap, with the purges in its entries.
     pub(crate) fn news(&self, offered: Batch) -> Result<Batch, String> {
         let (mut news, mut heads, mut seen) = (Batch::default(), self.heads(), BTreeSet::new());
+        news.secrets = offered.secrets;
         for entry in offered.entries {
             if entry.number == head(&heads, &entry.author) + 1 {
                 entry.is_genuine().then_some(()).ok_or("an entry has a wrong signature")?;

@@ -1,17 +1,36 @@
 //! A few machines whose disks and calls work at once. The simulator adds delays and faults.
 
-use crate::{Batch, Config, In, Member, Out, Tables};
+mod access;
+
+use crate::{Batch, Config, In, Member, Out, Refusal, Tables};
 use proptest::prelude::*;
+use protocol::access::Secrets;
 use protocol::id::{Incarnation, NodeId, TenantId};
 use protocol::kv::{Blocks, Call, Reply, Tombstone};
 use protocol::machine::Machine;
 use protocol::sign::Keypair;
 use protocol::tables::{Change, Entry, Exchange, Heads};
 use protocol::time::{Span, Time};
+use protocol::trust::{LABEL_ISSUER, MemberCert, UnixTime, cluster_of};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 fn keypair(node: usize) -> Keypair {
     Keypair::from_seed(&[node as u8 + 1; 32])
+}
+
+/// The cluster's first issuing key.
+fn first_key() -> Keypair {
+    keypair(99)
+}
+
+/// Node 3 is no issuer.
+fn config(at: usize, incarnation: Incarnation, version: u16) -> Config {
+    let (key, labels) = (first_key(), Vec::from_iter((at != 3).then(|| LABEL_ISSUER.into())));
+    let cert =
+        MemberCert::issue(&key, cluster_of(&key.node()), keypair(at).node(), labels, UnixTime(0));
+    let secrets =
+        Secrets { key: key.node(), swarm_key: [0; 32], seed: (at != 3).then(|| key.seed()) };
+    Config { keypair: keypair(at), incarnation, version, cert, secrets }
 }
 
 fn tombstone(id: u128) -> Tombstone {
@@ -39,7 +58,9 @@ struct Cluster {
     cut: BTreeSet<(usize, usize)>,
     now: Time,
     calls: usize,
-    done: BTreeMap<u64, Result<u64, String>>,
+    done: BTreeMap<u64, Result<u64, Refusal>>,
+    /// Who has learned that it is removed.
+    removed: BTreeSet<usize>,
     /// Answers to the test's own calls.
     replies: Vec<Reply>,
 }
@@ -60,8 +81,7 @@ impl Cluster {
     fn start(&mut self, at: usize, version: u16, disk: Batch) {
         let counter = self.nodes.get(at).map_or(0, |it| it.member.incarnation.counter + 1);
         let incarnation = Incarnation { counter, nonce: 0 };
-        let tables =
-            Tables::new(Config { keypair: keypair(at), incarnation, version }, disk.clone());
+        let tables = Tables::new(config(at, incarnation, version), disk.clone());
         let member = Member { incarnation, version: Some(version), is_up: true };
         self.nodes.splice(
             at..self.nodes.len().min(at + 1),
@@ -114,7 +134,13 @@ impl Cluster {
             Out::Store(batch) => {
                 self.nodes[at].disk.entries.extend(batch.entries);
                 self.nodes[at].disk.tombstones.extend(batch.tombstones);
+                self.nodes[at].disk.secrets = batch.secrets.or(self.nodes[at].disk.secrets.take());
                 (at, In::Stored(Ok(1)))
+            }
+            Out::Access(_) => return None,
+            Out::Removed(_) => {
+                self.removed.insert(at);
+                return None;
             }
             Out::Done(call, result) => {
                 assert!(self.done.insert(call, result).is_none());
@@ -204,7 +230,10 @@ fn a_purge_goes_around_a_cut_and_its_receipt_names_only_who_has_told_so() {
     cluster.cut.insert((0, 2));
     cluster.give(0, In::Purge(0, tombstone(1)));
     [1, 2].into_iter().for_each(|at| cluster.give(0, In::Share(at as u64, keypair(at).node())));
-    assert_eq!(cluster.done.values().collect::<Vec<_>>(), [&Ok(1), &Ok(0), &Err("cut".into())]);
+    assert_eq!(
+        cluster.done.values().collect::<Vec<_>>(),
+        [&Ok(1), &Ok(0), &Err(Refusal::Other("cut".into()))]
+    );
     cluster.wait(1);
     assert_eq!(cluster.purges(2), [1].into());
     assert_eq!(cluster.nodes[0].tables.receipts(9), [(tombstone(1), vec![keypair(1).node()])]);
@@ -237,7 +266,7 @@ fn a_starting_node_waits_for_one_member_but_not_for_ever() {
 fn forged_entries_are_refused_and_those_of_unknown_tables_are_passed_on() {
     let mut cluster = Cluster::new(&[7, 7]);
     let changed = Entry { body: body(tombstone(2)), ..entry(1, body(tombstone(1))) };
-    for wrong in [changed, entry(1, vec![0; 20_000])] {
+    for wrong in [changed, entry(1, vec![0; 70_000])] {
         assert!(matches!(cluster.offer(vec![wrong]), Reply::Failed(_)));
     }
     cluster.offer(vec![entry(2, body(tombstone(1)))]);
@@ -246,7 +275,10 @@ fn forged_entries_are_refused_and_those_of_unknown_tables_are_passed_on() {
     let entries = vec![entry(1, vec![200]), entry(2, body(forged)), entry(3, body(tombstone(3)))];
     cluster.offer(entries.clone());
     cluster.wait(1);
-    assert_eq!(cluster.nodes[1].disk, Batch { entries, tombstones: vec![tombstone(3)] });
+    assert_eq!(
+        cluster.nodes[1].disk,
+        Batch { entries, tombstones: vec![tombstone(3)], secrets: None }
+    );
 }
 
 #[test]

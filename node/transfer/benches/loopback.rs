@@ -95,7 +95,7 @@ fn node(seed: u8, udp: bool, holder: Arc<Holder>) -> (NodeId, Arc<Transfer>) {
         udp,
         keypair,
         hello,
-        issuer: issuing.node(),
+        trust: protocol::trust::Trust::new(cluster, issuing.node()),
         limits: Limits::default(),
         throttle_bytes_s: None,
     };

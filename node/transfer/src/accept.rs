@@ -116,6 +116,11 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
     quic::welcome(&connection, most);
     // Answers share this task. So the tokens of one engine step wake it once, and leave in one packet.
     let (mut streams, mut answers) = (JoinSet::new(), FuturesUnordered::new());
+    let (refusal, refused) = (inner.refusal(peer, version), connection.clone());
+    streams.spawn(async move {
+        refusal.await;
+        refused.close(CLOSE_STRANGER, b"not a member any more");
+    });
     loop {
         let (send, recv) = tokio::select! {
             biased;

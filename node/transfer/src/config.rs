@@ -1,7 +1,7 @@
 //! Settings of the endpoint, each with its default.
 
-use protocol::id::NodeId;
 use protocol::sign::Keypair;
+use protocol::trust::Trust;
 use protocol::wire::handshake::Hello;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,8 +19,8 @@ pub struct TransferConfig {
     /// What the node says first on every connection; renewed with
     /// [`crate::Transfer::set_hello`].
     pub hello: Hello,
-    /// Public key of the cluster's issuer, to check certificates of members.
-    pub issuer: NodeId,
+    /// Whose certificates count; changed with [`crate::Transfer::set_trust`].
+    pub trust: Trust,
     /// Bounds.
     pub limits: Limits,
     /// Shapes the sending of block bytes to this many bytes per second, over all peers. `None`:

@@ -189,7 +189,7 @@ impl Fetch<'_> {
             self.lied = true;
             return Fetched::Corrupt;
         }
-        if !self.inner.host.is_member(&digest.producer) {
+        if !self.inner.host.is_producer(&digest.producer) {
             // Not the sender's lie: it may not know yet that the producer has left.
             tracing::info!("discarded a block produced by non-member {:?}", digest.producer);
             return Fetched::Corrupt;

@@ -112,7 +112,7 @@ pub(crate) async fn as_server(
     let theirs = tokio::time::timeout(inner.limits.first_frame, hearing)
         .await
         .map_err(|_| hello_error(node, "timed out waiting for Hello"))??;
-    let checked = check(inner, &ours, &theirs, node);
+    let checked = check(inner, &ours, &theirs, node).inspect(|_| inner.host.greeted(&theirs));
     if matches!(checked, Ok(_) | Err(TransferError::Mismatch { .. })) {
         // On a mismatch too: the client then names the differing field by itself.
         frame::write(send, &*ours).await?;
@@ -127,18 +127,18 @@ pub(crate) async fn as_server(
 fn check(inner: &Inner, ours: &Hello, theirs: &Hello, node: NodeId) -> Result<u16, TransferError> {
     let version =
         ours.agree(theirs).map_err(|mismatch| TransferError::Mismatch { node, mismatch })?;
-    let cert = &theirs.cert;
+    let (cert, trust) = (&theirs.cert, inner.trust.borrow());
     if theirs.node != node {
         Err(hello_error(node, "the Hello names another node (field `node`)"))
     } else if cert.node != node {
         Err(hello_error(node, "the certificate is another node's (field `cert.node`)"))
-    } else if !cert.is_valid(&inner.issuer, ours.cluster, unix_now()) {
-        let expired = cert.expires < unix_now();
-        let reason = match expired {
-            true => "the membership certificate has expired (field `cert.expires`)",
-            false => "the cluster's key did not sign the certificate (field `cert.signature`)",
-        };
+    } else if cert.expires < unix_now() {
+        Err(hello_error(node, "the membership certificate has expired (field `cert.expires`)"))
+    } else if !trust.accepts(cert) {
+        let reason = "the cluster's key did not sign the certificate (field `cert.signature`)";
         Err(hello_error(node, reason))
+    } else if version < trust.version_min {
+        Err(hello_error(node, "its release cannot enforce revocations (field `version`)"))
     } else {
         Ok(version)
     }

@@ -7,7 +7,9 @@ use protocol::block::{Claim, SignedDigest};
 use protocol::card::BlobDigest;
 use protocol::id::NodeId;
 use protocol::kv::{Call, Reply};
+use protocol::tables::{Pull, Pulled};
 use protocol::wire::blocks::BlocksRequest;
+use protocol::wire::handshake::Hello;
 use protocol::wire::join::{Credentials, JoinAnswer, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use std::any::Any;
@@ -17,8 +19,7 @@ use tokio::sync::mpsc;
 /// The node behind the endpoint. Methods are called from many tasks at once.
 pub trait Host: Send + Sync + 'static {
     /// Whether `node` is a member now: on the allow list, with a certificate that has not run out.
-    /// Asked in the TLS handshake, for each stream, and for the producer of each fetched block, so
-    /// it must be quick.
+    /// Asked in the TLS handshake and for each stream, so it must be quick.
     fn is_member(&self, node: &NodeId) -> bool;
 
     /// A stranger asks to join. Its key is the one of its TLS session; the proofs of both sides
@@ -30,8 +31,21 @@ pub trait Host: Send + Sync + 'static {
         peer: SocketAddr,
     ) -> BoxFuture<'_, JoinAnswer>;
 
-    /// A node has shown a certificate of this cluster for its own key. It may have expired.
+    /// A member has shown a certificate for its own key. It may have expired.
     fn rejoin(&self, _theirs: Credentials, _from: SocketAddr) {}
+
+    /// A member has connected.
+    fn greeted(&self, _theirs: &Hello) {}
+
+    /// A member asks for entries of the tables. What a former member asks is not read.
+    fn pull(&self, _from: NodeId, _pull: Option<Pull>) -> BoxFuture<'_, Option<Pulled>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// Whether the blocks that `node` has signed are taken.
+    fn is_producer(&self, node: &NodeId) -> bool {
+        self.is_member(node)
+    }
 
     /// A member that speaks this wire `version` placed a request here. The stream ends when all
     /// senders of `answers` are dropped; it is cut when the future ends in a panic. When the peer

@@ -21,8 +21,9 @@ use futures::stream;
 use protocol::hash::HASH_VERSION;
 use protocol::id::NodeId;
 use protocol::sign::Keypair;
-use protocol::trust::{JoinRole, JoinToken, cluster_of};
-use protocol::wire::handshake::{Hello, VERSION_MIN};
+use protocol::tables::{Pull, Pulled};
+use protocol::trust::{JoinRole, JoinToken, MemberCert, cluster_of};
+use protocol::wire::handshake::{Hello, VERSION, VERSION_MIN};
 use protocol::wire::join::{
     ANSWER_MAX, Admission, Credentials, EXPORTER_LABEL, JoinAnswer, JoinRefusal, JoinRequest,
 };
@@ -86,37 +87,45 @@ pub async fn join_over(
     keypair: &Keypair,
     within: Duration,
 ) -> Result<Admission, JoinError> {
-    let request = |exporter: &[u8; 32]| JoinRequest {
-        version: VERSION_MIN,
-        hash_version: HASH_VERSION,
-        token: token.fields.clone(),
-        proof: token.prove(JoinRole::Joiner, exporter),
-        node: keypair.node(),
+    let ask_as = async |version| {
+        let request = |exporter: &[u8; 32]| JoinRequest {
+            version,
+            hash_version: HASH_VERSION,
+            token: token.fields.clone(),
+            proof: token.prove(JoinRole::Joiner, exporter),
+            node: keypair.node(),
+        };
+        let ((answer, _), Line { exporter, .. }) =
+            exchange(sockets, addr, Alpn::Join, keypair, within, request, None).await?;
+        match answer {
+            JoinAnswer::Refused(refusal) => Err(refusal.into()),
+            JoinAnswer::Admitted(admission) => believe(addr, token, keypair, &exporter, *admission),
+        }
     };
-    let (answer, Line { exporter, .. }) =
-        exchange(sockets, addr, Alpn::Join, keypair, within, request).await?;
-    match answer {
-        JoinAnswer::Refused(refusal) => Err(refusal.into()),
-        JoinAnswer::Admitted(admission) => believe(addr, token, keypair, &exporter, *admission),
+    match ask_as(VERSION).await {
+        // A member of an older release does not know this version.
+        Err(JoinError::Refused(JoinRefusal::Version(_))) => ask_as(VERSION_MIN).await,
+        answer => answer,
     }
 }
 
-/// Shows this node's certificate to the member at `addr`, and returns that member's. It is signed by
-/// `issuer` but may have expired.
+/// Shows this node's certificate to the node at `addr`, and asks it for entries of the tables. Its certificate is
+/// for its own key, and otherwise not checked: the entries may bring the key that signed it. An older release sends
+/// no entries.
 pub async fn rejoin(
     addr: SocketAddr,
     keypair: &Keypair,
     hello: &Hello,
-    issuer: &NodeId,
+    pull: &Pull,
     within: Duration,
-) -> Result<Credentials, JoinError> {
+) -> Result<(Credentials, Option<Pulled>), JoinError> {
     let sockets = Sockets::client(addr)
         .map_err(|e| JoinError::Unreachable { addr, reason: e.to_string() })?;
     let ours = |_: &[u8; 32]| credentials(hello);
-    let (theirs, line): (Credentials, _) =
-        exchange(&sockets, addr, Alpn::Rejoin, keypair, within, ours).await?;
-    match Some(theirs.cert.node) == line.peer && theirs.cert.is_genuine(issuer, hello.cluster) {
-        true => Ok(theirs),
+    let (answer, line): ((Credentials, _), _) =
+        exchange(&sockets, addr, Alpn::Rejoin, keypair, within, ours, Some(pull)).await?;
+    match Some(answer.0.cert.node) == line.peer && answer.0.cert.cluster == hello.cluster {
+        true => Ok(answer),
         false => Err(JoinError::FakeMember { addr, what: "its certificate" }),
     }
 }
@@ -129,7 +138,8 @@ async fn exchange<R: Serialize, A: DeserializeOwned>(
     keypair: &Keypair,
     within: Duration,
     request: impl FnOnce(&[u8; 32]) -> R,
-) -> Result<(A, Line), JoinError> {
+    pull: Option<&Pull>,
+) -> Result<((A, Option<Pulled>), Line), JoinError> {
     let identity = Identity::new(keypair).map_err(JoinError::Identity)?;
     let unreachable = |reason: String| JoinError::Unreachable { addr, reason };
     let mut config = EndpointConfig::default();
@@ -142,7 +152,7 @@ async fn exchange<R: Serialize, A: DeserializeOwned>(
         let mut line =
             connect(&endpoint, &identity, sockets, addr, alpn, within, &mut told).await?;
         let request = request(&line.exporter);
-        let answer = ask(&mut line, addr, &request).await?;
+        let answer = ask(&mut line, addr, &request, pull).await?;
         Ok((answer, line))
     };
     let outcome = tokio::time::timeout(within, asking).await;
@@ -210,12 +220,20 @@ async fn ask<A: DeserializeOwned>(
     line: &mut Line,
     addr: SocketAddr,
     request: &impl Serialize,
-) -> Result<A, JoinError> {
+    pull: Option<&Pull>,
+) -> Result<(A, Option<Pulled>), JoinError> {
     let Stream { send, recv } = &mut line.stream;
     let exchange = async {
         frame::write(send, request).await?;
+        if let Some(pull) = pull {
+            // An older release answers without reading this.
+            let _ = frame::write(send, pull).await;
+        }
         send.finish().await;
-        FrameReader::new(recv).frame(ANSWER_MAX).await
+        let mut reader = FrameReader::new(recv);
+        let answer = reader.frame(ANSWER_MAX).await?;
+        let pulled = if pull.is_some() { reader.frame_or_end(ANSWER_MAX).await? } else { None };
+        Ok::<_, frame::FrameError>((answer, pulled))
     };
     exchange.await.map_err(|e| {
         let closed = line.connection.as_ref().and_then(Connection::close_reason);
@@ -240,7 +258,6 @@ fn believe(
     let issuing = admission.issuing_seed.as_ref().map(|seed| Keypair::from_seed(seed).node());
     let checks = [
         (token.accepts(JoinRole::Member, exporter, &admission.proof), "its proof of the token"),
-        (cluster_of(issuer) == cluster, "the token's cluster and issuer"),
         (admission.cert.node == keypair.node(), "the certificate's node"),
         (admission.cert.is_genuine(issuer, cluster), "the certificate's signature"),
         (issuing.is_none_or(|node| node == *issuer), "the issuing key"),
@@ -251,6 +268,9 @@ fn believe(
     if admission.cert.expires < now {
         return Err(JoinError::Clocks { addr, ahead: now.apart(admission.cert.issued) });
     }
-    admission.members.retain(|(cert, _)| cert.is_valid(issuer, cluster, now));
+    // After a rotation, only the tables tell the keys of older certificates.
+    let is_rotated = cluster_of(issuer) != cluster;
+    let holds = |cert: &MemberCert| is_rotated || cert.is_genuine(issuer, cluster);
+    admission.members.retain(|(cert, _)| now <= cert.expires && holds(cert));
     Ok(admission)
 }

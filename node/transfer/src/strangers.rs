@@ -4,11 +4,13 @@ use crate::accept::{CLOSE_BUSY, CLOSE_DOWN, CLOSE_MALFORMED};
 use crate::alpn::Alpn;
 use crate::frame::{self, FrameError, FrameReader};
 use crate::join::{credentials, exporter};
-use crate::stream::{Receiver, Stream};
+use crate::stream::{Receiver, Sender, Stream};
 use crate::transfer::Inner;
 use protocol::id::NodeId;
 use protocol::wire::decode;
-use protocol::wire::join::{Credentials, JoinAnswer, JoinRefusal, JoinRequest, REQUEST_MAX};
+use protocol::wire::join::{
+    ANSWER_MAX, Credentials, JoinAnswer, JoinRefusal, JoinRequest, REQUEST_MAX,
+};
 use quinn::Connection;
 use std::net::SocketAddr;
 
@@ -74,7 +76,39 @@ async fn last_words(stream: &mut Stream) {
     }
 }
 
-/// Reads the one frame of a stranger, asks the host, and answers. False when that failed.
+/// Exchanges credentials with a member, and answers its pull. A former member is only shown that it is none.
+async fn rejoin(
+    inner: &Inner,
+    theirs: Credentials,
+    reader: &mut FrameReader<&mut Receiver>,
+    send: &mut Sender,
+    (peer, from): (NodeId, SocketAddr),
+) -> Option<()> {
+    let (is_gone, is_member) = {
+        let trust = inner.trust.borrow();
+        // The key of a listed member's certificate may be of a rotation that this node has missed.
+        let is_listed = trust.members.is_some() && trust.allows(&peer);
+        (trust.gone.contains(&peer), is_listed || trust.accepts(&theirs.cert))
+    };
+    let pulled = match theirs.cert.node == peer {
+        true if is_gone => inner.host.pull(peer, None).await,
+        true if is_member => {
+            inner.host.rejoin(theirs, from);
+            match reader.frame_or_end(ANSWER_MAX).await.ok()? {
+                Some(pull) => inner.host.pull(peer, Some(pull)).await,
+                None => None,
+            }
+        }
+        _ => return None,
+    };
+    frame::write(send, &credentials(&inner.hello())).await.ok()?;
+    match pulled {
+        Some(pulled) => frame::write(send, &pulled).await.ok(),
+        None => Some(()),
+    }
+}
+
+/// Reads the first frame of a stranger, asks the host, and answers. False when that failed.
 async fn answer(
     inner: &Inner,
     stream: &mut Stream,
@@ -96,13 +130,7 @@ async fn answer(
                 decode(&bytes).ok().filter(|request: &JoinRequest| request.node == peer)?;
             frame::write(send, &inner.host.join(request, exporter, from).await).await.ok()?;
         } else {
-            let theirs: Credentials = decode(&bytes).ok()?;
-            let (ours, cert) = (inner.hello(), &theirs.cert);
-            if cert.node != peer || !cert.is_genuine(&inner.issuer, ours.cluster) {
-                return None;
-            }
-            inner.host.rejoin(theirs, from);
-            frame::write(send, &credentials(&ours)).await.ok()?;
+            rejoin(inner, decode(&bytes).ok()?, &mut reader, send, (peer, from)).await?;
         }
         send.finish().await;
         send.arrived().await;

@@ -156,9 +156,23 @@ async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr
         Err(e) => return tracing::info!("handshake with {peer:?} at {from} failed: {e}"),
     };
     inner.paths.readmit(&peer);
+    tokio::select! {
+        biased;
+        () = inner.refusal(peer, version) => {}
+        () = answer_all(inner, &mut stream, alpn, peer, version) => {}
+    }
+}
+
+async fn answer_all(
+    inner: &Arc<Inner>,
+    stream: &mut Stream,
+    alpn: Alpn,
+    peer: NodeId,
+    version: u16,
+) {
     let limits = &inner.limits;
     loop {
-        let Stream { send: Sender::Tls(send), recv: Receiver::Tls(recv) } = &mut stream else {
+        let Stream { send: Sender::Tls(send), recv: Receiver::Tls(recv) } = stream else {
             return;
         };
         if !session::ended_well(send, recv, limits.first_frame).await
@@ -168,10 +182,10 @@ async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr
             return;
         }
         match alpn {
-            Alpn::Blocks => blocks::answer(inner, peer, version, &mut stream).await,
-            Alpn::Kv => crate::calls::answer(inner, peer, &mut stream).await,
-            Alpn::Blobs => blobs::answer(inner, peer, &mut stream).await,
-            _ => serve::answer(inner, peer, version, &mut stream).await,
+            Alpn::Blocks => blocks::answer(inner, peer, version, stream).await,
+            Alpn::Kv => crate::calls::answer(inner, peer, stream).await,
+            Alpn::Blobs => blobs::answer(inner, peer, stream).await,
+            _ => serve::answer(inner, peer, version, stream).await,
         }
     }
 }

@@ -23,6 +23,7 @@ use protocol::block::BlockKey;
 use protocol::card::BlobDigest;
 use protocol::id::NodeId;
 use protocol::op::{FetchOp, Fetched};
+use protocol::trust::Trust;
 use protocol::wire::handshake::Hello;
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use quinn::{Endpoint, TokioRuntime, TransportConfig};
@@ -49,7 +50,7 @@ pub(crate) struct Inner {
     pub(crate) tcp_credits: Arc<Credits>,
     pub(crate) identity: Identity,
     pub(crate) host: Arc<dyn Host>,
-    pub(crate) issuer: NodeId,
+    pub(crate) trust: watch::Sender<Trust>,
     pub(crate) limits: Limits,
     pub(crate) throttle: Mutex<Option<Arc<Throttle>>>,
     pub(crate) credits: Arc<Credits>,
@@ -65,6 +66,12 @@ pub(crate) struct Inner {
 impl Inner {
     pub(crate) fn hello(&self) -> Arc<Hello> {
         Arc::clone(&self.hello.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Ends when a peer of this wire version may be connected no longer.
+    pub(crate) fn refusal(&self, peer: NodeId, version: u16) -> impl Future<Output = ()> + use<> {
+        let mut trust = self.trust.subscribe();
+        async move { drop(trust.wait_for(|it| !it.allows(&peer) || version < it.version_min).await) }
     }
 
     fn close(&self) {
@@ -99,7 +106,7 @@ impl Transfer {
         config: TransferConfig,
         host: Arc<dyn Host>,
     ) -> Result<Arc<Self>, TransferError> {
-        let TransferConfig { listen, udp, keypair, hello, issuer, limits, throttle_bytes_s } =
+        let TransferConfig { listen, udp, keypair, hello, trust, limits, throttle_bytes_s } =
             config;
         let identity = Identity::new(&keypair).map_err(TransferError::Identity)?;
         let tls = identity.server(&host).map_err(|e| TransferError::Identity(e.to_string()))?;
@@ -122,7 +129,7 @@ impl Transfer {
             endpoint: endpoint.clone(),
             identity,
             host,
-            issuer,
+            trust: watch::Sender::new(trust),
             throttle: Mutex::new(throttle_bytes_s.map(Throttle::new).map(Arc::new)),
             credits: Credits::new(limits.block_streams_per_peer, limits.block_streams),
             joins: Semaphore::new(limits.joins),
@@ -147,6 +154,16 @@ impl Transfer {
     /// Replaces what is said first on new connections: a renewed certificate, other addresses.
     pub fn set_hello(&self, hello: Hello) {
         *self.inner.hello.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(hello);
+    }
+
+    /// Drops the prompts that are kept for other members, which then send theirs whole.
+    pub fn forget_prompts(&self) {
+        self.inner.kept.clear();
+    }
+
+    /// Changes whose certificates count, and closes the connections from all others.
+    pub fn set_trust(&self, trust: Trust) {
+        self.inner.trust.send_replace(trust);
     }
 
     /// Changes [`TransferConfig::throttle_bytes_s`].

@@ -80,6 +80,7 @@ fn since(frame: &Direct) -> u16 {
         | Direct::Buckets(_)
         | Direct::State(_) => 5,
         Direct::Level(_) | Direct::Profile(_) | Direct::Placed(_) => 6,
+        Direct::Tenants(_) => 7,
     }
 }
 

@@ -76,7 +76,7 @@ proptest! {
         bytes[at] ^= flip;
         if let Ok(changed) = crate::wire::decode::<MemberCert>(&bytes) {
             prop_assert_ne!(&changed, &cert);
-            prop_assert!(!changed.is_valid(&issuing().node(), cert.cluster, NOW));
+            prop_assert!(!changed.is_genuine(&issuing().node(), cert.cluster));
         }
     }
 }
@@ -200,18 +200,8 @@ fn cert() -> MemberCert {
 
 #[test]
 fn a_certificate_is_valid_for_a_week() {
-    let (cert, issuer) = (cert(), issuing().node());
+    let cert = cert();
     assert_eq!(cert.expires.0 - cert.issued.0, 7 * 86_400);
-    for (now, valid) in [
-        (NOW, true),
-        (UnixTime(NOW.0 + CERT_SECONDS), true),
-        (UnixTime(NOW.0 + CERT_SECONDS + 1), false),
-        (UnixTime(u64::MAX), false),
-        // A clock that is behind does not keep a member out.
-        (UnixTime(NOW.0 - 60), true),
-    ] {
-        assert_eq!(cert.is_valid(&issuer, cert.cluster, now), valid, "{now:?}");
-    }
     let last = MemberCert::issue(&issuing(), cert.cluster, cert.node, vec![], UnixTime(u64::MAX));
     assert_eq!(last.expires, UnixTime(u64::MAX));
 }
@@ -219,11 +209,11 @@ fn a_certificate_is_valid_for_a_week() {
 #[test]
 fn a_certificate_belongs_to_its_issuer_cluster_and_node() {
     let (cert, issuer) = (cert(), issuing().node());
-    let valid = |cert: &MemberCert| cert.is_valid(&issuer, cert.cluster, NOW);
+    let valid = |cert: &MemberCert| cert.is_genuine(&issuer, cert.cluster);
     assert!(valid(&cert));
     let stranger = Keypair::from_seed(&[8; 32]);
-    assert!(!cert.is_valid(&stranger.node(), cert.cluster, NOW));
-    assert!(!cert.is_valid(&issuer, ClusterId([0; 16]), NOW));
+    assert!(!cert.is_genuine(&stranger.node(), cert.cluster));
+    assert!(!cert.is_genuine(&issuer, ClusterId([0; 16])));
     // Everything it says is signed.
     assert!(!valid(&MemberCert { cluster: ClusterId([0; 16]), ..cert.clone() }));
     assert!(!valid(&MemberCert { node: stranger.node(), ..cert.clone() }));

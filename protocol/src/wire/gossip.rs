@@ -78,6 +78,8 @@ pub enum Direct {
     Profile(Box<Profile>),
     /// Prompts that the sender has just placed. Since version 6.
     Placed(Vec<Announcement>),
+    /// Not for the gossip machine: what tenants have used. Since version 7.
+    Tenants(Box<crate::tenant::Report>),
 }
 
 /// A message on the site's gossipsub topic.

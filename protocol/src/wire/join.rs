@@ -1,6 +1,6 @@
 //! Frames of `dn-join/1` and `dn-rejoin/1`: the only bytes of a stranger that are ever parsed.
 //!
-//! At most 4 KiB from a stranger, within 5 s, 16 at once. In a join both sides prove the token's
+//! At most 4 KiB until the sender has proved itself, within 5 s, 16 at once. In a join both sides prove the token's
 //! secret over the TLS exporter, so that neither a relay nor a fake member learns anything.
 
 use crate::event::Contact;
@@ -30,7 +30,7 @@ pub struct Credentials {
 /// A stranger asks to join.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JoinRequest {
-    /// Oldest wire version spoken: members refuse a version that they do not know.
+    /// A wire version that the joiner speaks. Members refuse one that they do not know or allow.
     pub version: u16,
     /// Version of the prefix hash.
     pub hash_version: u16,
@@ -79,7 +79,7 @@ pub enum JoinRefusal {
         "the join token has expired by the member's clock; make a new one with `dynamo-node token`"
     )]
     Expired,
-    /// All uses spent at this member.
+    /// All its uses are spent.
     #[error("the join token has been used up; make a new one with `dynamo-node token` on a member")]
     UsedUp,
     /// This member cannot admit.
@@ -96,4 +96,12 @@ pub enum JoinRefusal {
     /// It is not ready, or has too many joins at once.
     #[error("the member is still loading its model, or too many nodes are joining")]
     Busy,
+    /// Since version 7. Older joiners are told [`Self::BadToken`].
+    #[error(
+        "the join token was revoked, or made before `dynamo-node rotate`; make a new one with `dynamo-node token`"
+    )]
+    Revoked,
+    /// Since version 7, as above.
+    #[error("this node was removed from the cluster or has left it; join with --new-identity")]
+    Removed,
 }

@@ -120,6 +120,8 @@ fn join() -> Vec<Case> {
             ("version", JoinRefusal::Version("version".into())),
             ("twin", JoinRefusal::Twin),
             ("busy", JoinRefusal::Busy),
+            ("revoked", JoinRefusal::Revoked),
+            ("removed", JoinRefusal::Removed),
         ],
     ));
     cases

@@ -2,7 +2,7 @@
 
 use crate::cases::{Case, all};
 use crate::values::{bob, cert, issuing, token};
-use protocol::trust::{JoinToken, MemberCert, UnixTime};
+use protocol::trust::{JoinToken, MemberCert};
 use protocol::wire::decode;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -85,7 +85,7 @@ fn golden_signatures_hold() {
     };
     let member: MemberCert = decode(&golden("trust-member-cert")).unwrap();
     let expected = cert(bob());
-    assert!(member.is_valid(&issuing().node(), expected.cluster, UnixTime(1_790_000_000)));
+    assert!(member.is_genuine(&issuing().node(), expected.cluster));
 
     let digest: protocol::block::SignedDigest = decode(&golden("block-signed-digest")).unwrap();
     assert!(digest.covers(&crate::values::key(1), b"the bytes of a block"));

@@ -80,5 +80,6 @@ fn direct() -> Vec<(&'static str, Direct)> {
         ("level", Direct::Level(6)),
         ("profile", Direct::Profile(Box::new(profile))),
         ("placed", Direct::Placed(vec![placed])),
+        ("tenants", Direct::Tenants(Box::new(crate::access::report()))),
     ]
 }

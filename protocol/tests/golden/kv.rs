@@ -81,8 +81,12 @@ pub(crate) fn cases() -> Vec<Case> {
         ("failed", Reply::Failed("why".into())),
         ("tables", Reply::Tables(exchange)),
     ];
-    let mut cases = vec![value("kv-tombstone", tombstone), value("table-entry", entry)];
-    cases.extend(numbered("table-change", vec![("purge", change)]));
+    let mut cases = vec![value("kv-tombstone", tombstone), value("table-entry", entry.clone())];
+    cases.extend(crate::access::cases(entry));
+    cases.extend(numbered(
+        "table-change",
+        vec![("purge", change), ("access", Change::Access(protocol::access::Order::Leave))],
+    ));
     cases.extend(numbered("kv-blocks", blocks));
     cases.extend(numbered("kv-stop", stops));
     cases.extend(numbered("kv-order", orders));

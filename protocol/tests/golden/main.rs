@@ -12,6 +12,7 @@
 //! and `=all` replaces those that differ, which is right only before their format was released.
 //! Both end in failure, so that no automatic run can pass by writing what it should compare.
 
+mod access;
 mod cases;
 mod fixtures;
 mod fuzz;

@@ -32,6 +32,25 @@ async fn join_plainly(bench: &Bench, member: &Machine<'_>, issuer: &Machine<'_>)
     member.run(&format!("join {} --token-file plain", issuer.address())).await
 }
 
+#[tokio::test]
+async fn a_member_that_never_confirmed_a_purge_stays_pending_until_it_is_removed() {
+    let bench = Bench::new();
+    let (Some(first), dead) = (machine(&bench, "first"), Machine::new(&bench, "dead")) else {
+        return;
+    };
+    let running = first.run("start").await;
+    let other = dead.run(&first.join()).await;
+    first.meets(&dead).await;
+    drop(other);
+    let pending = first.report("blocks purge --session s")["pending"][0]["node"].clone();
+    drop(running);
+    set_day(&bench, 8);
+    let _first = first.run("start").await;
+    assert_eq!(first.report("blocks purges")["purges"][0]["pending"][0]["node"], pending);
+    first.report(&format!("nodes remove {}", pending.as_str().unwrap()));
+    assert!(first.report("blocks purges")["purges"][0]["pending"][0].is_null());
+}
+
 /// Case O9.
 #[tokio::test]
 async fn a_clock_that_is_ahead_is_named_as_the_cause() {

@@ -26,10 +26,13 @@ async fn a_node_that_leaves_says_so() {
     let answer = cluster.answer(&cluster.call(0, "Hello")).await;
     assert_eq!(answer.serving_node, cluster.id(0));
 
-    // Who left can come back.
-    cluster.fleet.node_mut(1).restart().await.unwrap();
-    cluster.fleet.wait_whole(SOON).await.unwrap();
-    cluster.sees(0, &left, "alive").await;
-    let answer = cluster.answer(&cluster.bound(1, "Hello", "salt")).await;
-    assert_eq!(answer.serving_node, left);
+    // A node that was stopped can come back. One that left cannot, and nobody waits for it.
+    assert!(cluster.fleet.node_mut(1).restart().await.is_err());
+    assert!(cluster.fleet.node(1).log_tail().contains("has left its cluster"));
+    cluster.fleet.node_mut(2).restart().await.unwrap();
+    cluster.restart(0, true).await;
+    let answer = cluster.answer(&cluster.bound(2, "Hello", "salt")).await;
+    assert_eq!(answer.serving_node, stopped);
+    assert_eq!(cluster.report(0, "blocks purge --session s")["pending"], serde_json::json!([]));
+    assert!(cluster.view(0, &left).await.is_null());
 }

@@ -56,6 +56,18 @@ impl<'a> Machine<'a> {
         http().get(self.url() + path).send().await.ok()?.json().await.ok()
     }
 
+    /// Runs a command of the binary against this node.
+    pub(crate) fn command(&self, arguments: &str) -> crate::command::Ended {
+        self.bench.run(&format!("{arguments} --node {}", self.url()))
+    }
+
+    /// What such a command prints with `--json`.
+    pub(crate) fn report(&self, arguments: &str) -> Value {
+        let ended = self.command(&format!("{arguments} --json"));
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        serde_json::from_str(&ended.stdout).unwrap()
+    }
+
     /// Waits until each sees the other serve at its address, and neither warns.
     pub(crate) async fn meets(&self, other: &Self) {
         for (at, of) in [(self, other), (other, self)] {
@@ -138,7 +150,7 @@ async fn a_moved_folder_goes_on_as_its_node_unless_the_original_lives() {
         response.unwrap().json().await.unwrap()
     };
     let stored = ask(&original).await;
-    http().post(original.url() + "/admin/v1/leave").send().await.unwrap();
+    running.terminate();
     assert_eq!(running.ended(PATIENCE).code, Some(0));
     for name in ["early", "moved"] {
         copy_folder(&bench.path("original"), &bench.path(name));
@@ -246,7 +258,7 @@ async fn a_member_that_left_is_not_missed_after_a_restart() {
     a.is_alone(&killed.address()).await;
     let warnings = a.get("/admin/v1/status").await.unwrap()["warnings"].to_string();
     assert_eq!(warnings.matches("cannot reach member").count(), 1, "{warnings}");
-    let _back = left.run("start").await;
+    let _back = killed.run("start").await;
     eventually("it is back", async || a.get("/health").await?["alone"].is_null().then_some(()))
         .await;
 }

@@ -181,6 +181,37 @@ async fn the_last_release_shares_requests_and_blocks_at_its_higher_level_too() {
 }
 
 #[tokio::test]
+async fn nothing_is_withdrawn_beside_the_last_release_and_one_that_was_down_is_kept_out() {
+    let Some(old) = LAST.binary() else { return };
+    let mut cluster = Cluster::mixed(vec![node(&old, "mock"), node(&binary(), "mock")]).await;
+    let older = cluster.id(0);
+    for command in ["rotate", "keys add --tenant a", "tenants set a --priority 1"] {
+        cluster.command(1, command).refused_with(1, &[&older[..8], "older release"]);
+    }
+    cluster.answer(&cluster.call(0, "Hello")).await;
+    cluster.answer(&cluster.call(1, "Hello")).await;
+    for node in 0..2 {
+        let usage = cluster.get(node, "/admin/v1/usage").await;
+        assert_eq!((&usage["usage"][0]["requests"], &usage["usage"][1]), (&json!(2), &json!(null)));
+    }
+    let by_model = cluster.report(1, "usage --by-model")["usage"].clone();
+    assert_eq!([&by_model[0]["model"], &by_model[1]["model"]], [&json!(""), &json!(cluster.model)]);
+
+    cluster.fleet.node_mut(0).kill9().await.unwrap();
+    cluster.sees(1, &older, "dead").await;
+    assert_eq!(cluster.report(1, "rotate")["pending"][0]["node"], older);
+    cluster.fleet.node_mut(0).restart().await.unwrap();
+    eventually("the older release is named", async || {
+        cluster.get(1, "/admin/v1/status").await["warnings"]
+            .to_string()
+            .contains("upgrade")
+            .then_some(())
+    })
+    .await;
+    assert_eq!(cluster.view(1, &older).await["state"], "dead");
+}
+
+#[tokio::test]
 async fn purges_cross_between_this_build_and_the_last_release() {
     let Some(old) = LAST.binary() else { return };
     let cluster = Cluster::mixed(vec![node(&binary(), "mock"), node(&old, "mock")]).await;

@@ -62,7 +62,7 @@ fn stranger(cluster: &Cluster) -> Arc<Transfer> {
         udp: true,
         keypair,
         hello,
-        issuer: forged.node(),
+        trust: protocol::trust::Trust::new(cluster, forged.node()),
         limits: Limits::default(),
         throttle_bytes_s: None,
     };

@@ -113,6 +113,14 @@ impl PrefixCache {
         }
     }
 
+    /// Forgets all prompts.
+    pub(crate) fn clear(&self) {
+        let mut inner = self.inner.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        inner.prompts.clear();
+        inner.tokens.clear();
+        inner.names.clear();
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }

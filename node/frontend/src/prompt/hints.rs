@@ -16,6 +16,13 @@ const PINS_MAX: usize = 4;
 /// Longest expected time of tools.
 const TOOLS_MAX: Span = Span::secs(3600);
 
+fn within<T: Ord + std::fmt::Display + Copy>(priority: T, ceiling: T) -> Verdict {
+    match priority <= ceiling {
+        true => Verdict::Accepted,
+        false => Verdict::Clipped(format!("this tenant's ceiling is {ceiling}")),
+    }
+}
+
 /// All that was told about a prompt.
 pub(super) struct Told<'a> {
     pub(super) ask: &'a Ask,
@@ -34,26 +41,28 @@ impl Told<'_> {
         let mut outcomes = self.who.session.outcomes.clone();
         let mut say =
             |hint: &str, verdict| outcomes.push(Outcome::new(format!("nvext.{hint}"), verdict));
+        let (ceiling, priority) = (self.who.ceiling, given.priority(self.who.priority));
         let mut hints = Hints {
             parent: self.who.session.parent.clone(),
             session_final: nvext.session_final.unwrap_or(self.who.session.last),
-            strict_priority: given.strict_priority.unwrap_or(0),
+            priority: priority.min(ceiling.priority),
+            strict_priority: given.strict_priority.unwrap_or(0).min(ceiling.strict),
             speculative_prefill: given.speculative_prefill.unwrap_or(false),
             ..Hints::default()
         };
         if given.priority.is_some() {
-            say("agent_hints.priority", Verdict::Accepted);
+            say("agent_hints.priority", within(priority, ceiling.priority));
         }
-        hints.priority = given.priority(self.who.priority);
         if given.latency_sensitivity.is_some() {
             let verdict = match given.priority {
                 Some(_) => Verdict::Rejected("`priority` is set and takes precedence".into()),
+                None if priority > ceiling.priority => within(priority, ceiling.priority),
                 None => Verdict::Clipped("deprecated: rounded to `priority`".into()),
             };
             say("agent_hints.latency_sensitivity", verdict);
         }
-        if given.strict_priority.is_some() {
-            say("agent_hints.strict_priority", Verdict::Accepted);
+        if let Some(strict) = given.strict_priority {
+            say("agent_hints.strict_priority", within(strict, ceiling.strict));
         }
         if let Some(osl) = given.osl {
             hints.osl = Some(osl.min(self.limit));
@@ -123,13 +132,13 @@ impl Told<'_> {
             } else if ttl > Some(PIN_MAX) {
                 Verdict::Clipped("a pin lasts at most two hours".into())
             } else {
-                Verdict::Accepted
+                within(range.priority, self.who.ceiling.priority)
             };
             if range.start < end {
                 hints.claims.push(self.claim(
                     (range.start, end),
                     BlockClass::Context,
-                    range.priority,
+                    range.priority.min(self.who.ceiling.priority),
                     ttl,
                 ));
             }

@@ -15,7 +15,7 @@ fn cache() -> PrefixCache {
 
 fn who() -> Who {
     let (tenant, session) = (TenantId::local(), Session::default());
-    Who { id: RequestId(1), tenant, session, seed: 77, priority: 0 }
+    Who { id: RequestId(1), tenant, session, seed: 77, priority: 0, ceiling: Default::default() }
 }
 
 fn prepared(ask: &Ask) -> Prepared {

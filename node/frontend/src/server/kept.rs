@@ -72,7 +72,7 @@ pub(super) async fn input_items(
 pub(super) async fn delete(State(app): State<Arc<App>>, id: Id, headers: HeaderMap) -> Response {
     let id = named(id);
     let gone = async {
-        let keeper = app.keeper(&app.keys.admit(&headers)?.id);
+        let keeper = app.keeper(&app.admit(&headers)?.id);
         match keeper.forget(&id).await? {
             true => Ok(json!({ "id": id, "object": "response", "deleted": true })),
             false => Err(unknown(&id)),
@@ -92,7 +92,7 @@ fn respond(app: &App, answer: Result<Value, ApiError>) -> Response {
 
 impl App {
     async fn record(&self, headers: &HeaderMap, id: &str) -> Result<Arc<Record>, ApiError> {
-        let tenant = self.keys.admit(headers)?;
+        let tenant = self.admit(headers)?;
         self.keeper(&tenant.id).recall(id).await?.ok_or_else(|| unknown(id))
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// Answers for requests of the caller's tenant that came through this node.
 pub(super) async fn why(State(app): State<Arc<App>>, id: Id, headers: HeaderMap) -> Response {
     let (request, id) = (app.request(), named(id));
-    let known = app.keys.admit(&headers).and_then(|tenant| {
+    let known = app.admit(&headers).and_then(|tenant| {
         let digits = u128::from_str_radix(&id, 16).ok();
         let miss = digits.and_then(|digits| app.misses.of(&tenant.id, &RequestId(digits)));
         miss.map(|miss| miss.to_json()).ok_or_else(|| {

@@ -19,11 +19,11 @@ pub(super) fn find<'a>(models: &'a [ServedModel], name: &str) -> Option<&'a Serv
 
 pub(super) async fn list(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {
     let dialect = dialect_of(uri.path(), &headers);
-    if let Err(error) = app.keys.admit(&headers) {
-        let id = app.request();
-        return finish(&id, error.response(dialect, &id.to_string()));
-    }
-    let models = app.cluster.models();
+    let request = app.request();
+    let models = match app.admit(&headers) {
+        Ok(caller) => caller.visible(app.cluster.models()),
+        Err(error) => return finish(&request, error.response(dialect, &request.to_string())),
+    };
     let data: Vec<Value> = models.iter().map(|model| entry(model, dialect)).collect();
     let list = match dialect {
         Dialect::OpenAi => json!({ "object": "list", "data": data }),
@@ -34,7 +34,7 @@ pub(super) async fn list(State(app): State<Arc<App>>, uri: Uri, headers: HeaderM
             "last_id": models.last().map(|m| m.name.as_str()),
         }),
     };
-    finish(&app.request(), json_response(&list))
+    finish(&request, json_response(&list))
 }
 
 pub(super) async fn one(
@@ -44,11 +44,11 @@ pub(super) async fn one(
     headers: HeaderMap,
 ) -> Response {
     let dialect = dialect_of(uri.path(), &headers);
-    let models = app.cluster.models();
     let request = app.request();
-    if let Err(error) = app.keys.admit(&headers) {
-        return finish(&request, error.response(dialect, &request.to_string()));
-    }
+    let models = match app.admit(&headers) {
+        Ok(caller) => caller.visible(app.cluster.models()),
+        Err(error) => return finish(&request, error.response(dialect, &request.to_string())),
+    };
     // What is not UTF-8 names no model.
     let id = id.map_or_else(|_| uri.path().to_owned(), |Path(id)| id);
     let response = match find(&models, &id) {
@@ -81,7 +81,7 @@ fn entry(model: &ServedModel, dialect: Dialect) -> Value {
 }
 
 /// Seconds since the Unix epoch as `2026-11-29T12:00:00Z`.
-fn utc(seconds: u64) -> String {
+pub(super) fn utc(seconds: u64) -> String {
     let Date { year, month, day } = Date::of_unix(seconds);
     let rest = seconds % 86_400;
     let (hour, minute, second) = (rest / 3600, rest / 60 % 60, rest % 60);

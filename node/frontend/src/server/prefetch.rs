@@ -6,6 +6,7 @@ use super::speech::Endpoint;
 use super::tokens::told;
 use crate::error::{ApiError, Dialect, Kind};
 use crate::json;
+use crate::keys::Caller;
 use crate::prompt;
 use crate::responses::record::Recalled;
 use axum::body::Body;
@@ -13,7 +14,7 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use protocol::hash::PrefixHash;
-use protocol::id::{NodeId, SessionId, TenantId};
+use protocol::id::{NodeId, SessionId};
 use protocol::kv::{Blocks, Order};
 use protocol::time::Span;
 use serde::Deserialize;
@@ -40,8 +41,9 @@ impl App {
     async fn meant(
         self: &Arc<Self>,
         wish: Wish,
-        tenant: TenantId,
+        caller: Caller,
     ) -> Result<Vec<(Option<NodeId>, Blocks)>, ApiError> {
+        let tenant = caller.id.clone();
         match (wish.session, wish.prompt, wish.blocks) {
             (Some(session), None, None) => {
                 let wrong = || ApiError::field("session", "must be 1 to 256 bytes long");
@@ -68,7 +70,7 @@ impl App {
                     let (seal, volatile) = (|| app.seal(&tenant), &app.limits.volatile_lines);
                     let (mut ask, _) =
                         Endpoint::guess(&body).read(&bytes, seal, Recalled::default(), volatile)?;
-                    let (served, key) = app.resolve(&mut ask, &tenant)?;
+                    let (served, key) = app.resolve(&mut ask, &caller)?;
                     let tokens = prompt::tokens(&ask, &served, &key, &app.cache, client)?;
                     let holders = app.cluster.holders(&key.chain(&[], &tokens)).into_iter();
                     Ok(holders
@@ -87,7 +89,7 @@ impl App {
 
 pub(super) async fn start(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
     let answer = async {
-        let tenant = app.keys.admit(&headers)?.id.clone();
+        let caller = app.admit(&headers)?;
         let (body, _held) = app.counted(&headers, body).await?;
         let wish: Wish = app.prepared(body.len(), move |_| json::parse(&body)).await?;
         let after = wish.after_ms.unwrap_or(0);
@@ -104,7 +106,7 @@ pub(super) async fn start(app: State<Arc<App>>, headers: HeaderMap, body: Body) 
         let order =
             |(to, blocks)| app.cluster.order(to, Order::Prefetch { id, blocks, after, deadline });
         let all =
-            futures::future::join_all(app.meant(wish, tenant).await?.into_iter().map(order)).await;
+            futures::future::join_all(app.meant(wish, caller).await?.into_iter().map(order)).await;
         match all
             .iter()
             .fold((0, 0), |(blocks, refused), it| (blocks + it.blocks, refused + it.refused))
@@ -128,7 +130,7 @@ pub(super) async fn start(app: State<Arc<App>>, headers: HeaderMap, body: Body) 
 /// Whoever knows the id may cancel.
 pub(super) async fn cancel(app: State<Arc<App>>, id: Id, headers: HeaderMap) -> Response {
     let answer = async {
-        app.keys.admit(&headers)?;
+        app.admit(&headers)?;
         let unknown = |_| ApiError::new(Kind::NotFound, "this is not the id of a prefetch");
         let id = u64::from_str_radix(&named(id), 16).map_err(unknown)?;
         let done = app.cluster.order(None, Order::Cancel(id)).await;

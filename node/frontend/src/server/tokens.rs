@@ -4,6 +4,7 @@ use super::speech::Endpoint;
 use super::{App, Limits, body, finish, json_text};
 use crate::ask::Ask;
 use crate::error::{ApiError, Dialect};
+use crate::keys::Caller;
 use crate::prompt::client::Client;
 use crate::{prompt, tokenize};
 use axum::body::Body;
@@ -11,7 +12,6 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
-use protocol::id::TenantId;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -55,15 +55,16 @@ async fn count(
     shape: impl FnOnce(usize) -> Value,
 ) -> Response {
     let count = async {
-        let tenant = app.keys.admit(headers)?.id.clone();
+        let tenant = app.admit(headers)?;
         let (body, _held) = app.counted(headers, body).await?;
         let (wanted, body) = app.wanted(endpoint, body).await?;
-        let recalled = app.keeper(&tenant).find(wanted, app.limits.body_bytes).await?;
+        let recalled = app.keeper(&tenant.id).find(wanted, app.limits.body_bytes).await?;
         let bytes = body.len().saturating_add(recalled.bytes());
         let task = app.clone();
         app.prepared(bytes, move |client| {
             let volatile = &task.limits.volatile_lines;
-            let (mut ask, _) = endpoint.read(&body, || task.seal(&tenant), recalled, volatile)?;
+            let (mut ask, _) =
+                endpoint.read(&body, || task.seal(&tenant.id), recalled, volatile)?;
             let (served, key) = task.resolve(&mut ask, &tenant)?;
             prompt::tokens(&ask, &served, &key, &task.cache, client)
         })
@@ -108,10 +109,10 @@ async fn reply(
     State(app): State<Arc<App>>,
     headers: &HeaderMap,
     body: Body,
-    work: impl FnOnce(&App, &TenantId, &Bytes, &Client) -> Result<String, ApiError> + Send + 'static,
+    work: impl FnOnce(&App, &Caller, &Bytes, &Client) -> Result<String, ApiError> + Send + 'static,
 ) -> Response {
     let answer = async {
-        let tenant = app.keys.admit(headers)?.id.clone();
+        let tenant = app.admit(headers)?;
         let (body, _held) = app.counted(headers, body).await?;
         let task = app.clone();
         app.prepared(body.len(), move |client| work(&task, &tenant, &body, client)).await

@@ -84,6 +84,7 @@ impl Watch {
 
     pub(crate) fn disk_lost(&mut self, host: usize) {
         self.disk.lost(host);
+        self.access.forget(host);
     }
 
     /// A process is gone with all that it had in memory.

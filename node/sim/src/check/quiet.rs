@@ -29,7 +29,10 @@ impl World {
         }
         let up = self.up();
         let unrest = up.iter().find_map(|h| self.busy(*h)).or_else(|| self.disagreement(&up));
-        unrest.or_else(|| self.records_unrest()).or_else(|| self.tables_unrest())
+        unrest
+            .or_else(|| self.records_unrest())
+            .or_else(|| self.tables_unrest())
+            .or_else(|| self.access_unrest())
     }
 
     /// What a node has not let go of.

@@ -47,6 +47,7 @@ impl Scenario {
         // A twin answers under another's name, and what it confirms says nothing of that one.
         if self.faults.twins_per_minute == 0.0 && dice.share(0.5) {
             self.faults.purges_per_minute = 90.0 * dice.unit();
+            self.faults.orders_per_minute = 400.0 * dice.unit();
         }
     }
 

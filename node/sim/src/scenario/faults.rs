@@ -88,6 +88,8 @@ pub struct Faults {
     pub downgrades_per_minute: f64,
     /// Purges of all blocks, each ordered at one node; not together with twins (0).
     pub purges_per_minute: f64,
+    /// Keys, tokens, revocations and rotations; a stolen issuer gives as many orders. Not together with twins (0).
+    pub orders_per_minute: f64,
 }
 
 /// A kind of fault: its name, and how to turn it off.
@@ -145,6 +147,7 @@ impl Faults {
             ("older_nodes", |f| f.older_nodes = 0),
             ("upgrades", |f| f.upgrades_per_minute = 0.0),
             ("purges", |f| f.purges_per_minute = 0.0),
+            ("orders", |f| f.orders_per_minute = 0.0),
             ("downgrades", |f| f.downgrades_per_minute = 0.0),
         ]
     }
@@ -156,8 +159,8 @@ impl Faults {
         within("faults.older_wire", self.older_wire, 0, VERSION - 1, "an older wire version")?;
         if self.twins_per_minute > 0.0 {
             within(
-                "faults.purges_per_minute",
-                self.purges_per_minute,
+                "faults.purges_per_minute and faults.orders_per_minute",
+                self.purges_per_minute + self.orders_per_minute,
                 0.0,
                 0.0,
                 "0 where there are twins",
@@ -196,6 +199,7 @@ impl Faults {
             ("faults.upgrades_per_minute", self.upgrades_per_minute),
             ("faults.downgrades_per_minute", self.downgrades_per_minute),
             ("faults.purges_per_minute", self.purges_per_minute),
+            ("faults.orders_per_minute", self.orders_per_minute),
             ("faults.forgeries_per_minute", self.forgeries_per_minute),
             ("faults.disk_flips_per_minute", self.disk_flips_per_minute),
             ("faults.dram_flips_per_minute", self.dram_flips_per_minute),

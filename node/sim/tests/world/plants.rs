@@ -69,6 +69,8 @@ plants! {
     skip_share: SkipShare;
     ignore_marks: IgnoreMarks;
     ack_batch: AckBatch;
+    mistake_thief: MistakeThief;
+    forget_orders: ForgetOrders;
 }
 
 /// Without a bug the same scenarios are fine: a checker that always fails proves nothing.

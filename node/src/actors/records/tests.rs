@@ -108,7 +108,7 @@ async fn three_nodes_keep_each_others_records_on_disk() {
     for name in 0..12u8 {
         let at = &parts[usize::from(name) % 3].handle;
         let value = vec![name; 100_000];
-        assert_eq!(at.put(KIND, key(name), value, HOUR).await, Ok(Kept::Safe));
+        assert_eq!(at.put(KIND, key(name), value, HOUR, 0).await, Ok(Kept::Safe));
     }
     for name in 0..12u8 {
         for part in &parts {
@@ -133,11 +133,11 @@ async fn a_node_alone_finds_its_records_after_a_restart() {
     {
         let part = part(1, dir.path()).await;
         let long = vec![7; VALUE_MAX + 1];
-        let refused = part.handle.put(KIND, key(1), long.clone(), HOUR).await;
+        let refused = part.handle.put(KIND, key(1), long.clone(), HOUR, 0).await;
         assert_eq!(refused, Err(StateError::TooLong(VALUE_MAX + 1)));
-        let kept = part.handle.put(KIND, key(1), long[1..].to_vec(), HOUR).await;
+        let kept = part.handle.put(KIND, key(1), long[1..].to_vec(), HOUR, 0).await;
         assert_eq!(kept, Ok(Kept::Safe));
-        assert_eq!(part.handle.put(KIND, key(2), vec![2], HOUR).await, Ok(Kept::Safe));
+        assert_eq!(part.handle.put(KIND, key(2), vec![2], HOUR, 0).await, Ok(Kept::Safe));
         assert_eq!(part.handle.delete(KIND, key(2)).await, Ok(true));
         stop(part).await;
     }

@@ -2,7 +2,6 @@
 
 use crate::actors::block_manager::BlockManagerRef;
 use crate::actors::messages::BlockCall;
-use crate::clock::Clock;
 use crate::cluster::admission::Admissions;
 use crate::cluster::duplicate::Duplicates;
 use crate::requests::attempt::Local;
@@ -13,8 +12,10 @@ use protocol::card::BlobDigest;
 use protocol::id::NodeId;
 use protocol::kv::{Call, Reply};
 use protocol::op::ReadId;
+use protocol::tables::{Pull, Pulled};
 use protocol::time::Span;
 use protocol::wire::blocks::BlocksRequest;
+use protocol::wire::handshake::Hello;
 use protocol::wire::join::{Credentials, JoinAnswer, JoinRefusal, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use std::net::SocketAddr;
@@ -59,8 +60,18 @@ impl Drop for ReadLease {
 
 impl transfer::Host for Host {
     fn is_member(&self, node: &NodeId) -> bool {
-        self.services()
-            .is_some_and(|it| it.requests.local.members.roster.is_member(node, Clock::unix()))
+        self.services().is_some_and(|it| it.requests.local.members.is_member(node))
+    }
+
+    fn is_producer(&self, node: &NodeId) -> bool {
+        self.services().is_some_and(|it| it.requests.local.members.is_producer(node))
+    }
+
+    fn pull(&self, from: NodeId, pull: Option<Pull>) -> BoxFuture<'_, Option<Pulled>> {
+        Box::pin(async move {
+            let tables = self.services()?.requests.tables.clone();
+            tables.read(move |it| it.answer(&from, pull.as_ref())).await.ok()
+        })
     }
 
     fn join(
@@ -70,8 +81,10 @@ impl transfer::Host for Host {
         peer: SocketAddr,
     ) -> BoxFuture<'_, JoinAnswer> {
         Box::pin(async move {
-            let answer = self.services().map(|it| it.admissions.answer(&request, &exporter, peer));
-            answer.unwrap_or(JoinAnswer::Refused(JoinRefusal::Busy))
+            let Some(services) = self.services() else {
+                return JoinAnswer::Refused(JoinRefusal::Busy);
+            };
+            services.admissions.answer(&request, &exporter, peer).await
         })
     }
 
@@ -83,6 +96,14 @@ impl transfer::Host for Host {
         }
         members.rejoins.lock().insert(theirs.cert.node, clock.now());
         services.requests.dispatcher.send(Input::Gossip(gossip::In::Admitted(theirs.cert)));
+    }
+
+    fn greeted(&self, theirs: &Hello) {
+        let Some(services) = self.services() else { return };
+        let members = &services.requests.local.members;
+        if members.is_missing(&theirs.node) {
+            members.greetings.lock().insert(theirs.node, theirs.contact.clone());
+        }
     }
 
     fn serve(
@@ -132,9 +153,7 @@ impl transfer::Host for Host {
                 Call::Order(order) => orders.to(local.members.id, order).await.map(Reply::Done),
                 Call::Purges(..) | Call::Tables(_) => Ok(tables.answer(from, call).await),
                 Call::Usage(theirs, wanted) => {
-                    usage.ledger.merge(theirs);
-                    let rows = wanted.map(|(after, last)| usage.ledger.page(&after, last));
-                    Ok(Reply::Usage(rows.unwrap_or_default()))
+                    Ok(Reply::Usage(usage.answer(&from, theirs, wanted)))
                 }
             };
             reply.unwrap_or_else(Reply::Failed)

@@ -145,3 +145,17 @@ fn no_life_is_longer_than_allowed() {
     take(&mut table, 0, record(1, 1, 1, u64::MAX / 2_000_000_000));
     assert_eq!(table.expired(Time::ZERO + TTL_MAX), Some(record(1, 0, 0, 0).id));
 }
+
+#[test]
+fn the_largest_group_loses_first_however_old_the_others_records_are() {
+    let mut table = table(100, 4 * (1000 + RECORD_BYTES));
+    let of = |group: u64, name: u8| {
+        let record = record(name, 1, 1000, 60);
+        Record { version: Version { write: group << 32, ..record.version }, ..record }
+    };
+    let mut evicted = Vec::new();
+    for (name, group) in [(1, 1), (2, 2), (3, 2), (4, 2), (5, 2), (6, 2), (7, 1)] {
+        evicted.extend(take(&mut table, name.into(), of(group, name)).1);
+    }
+    assert_eq!(evicted, [2, 3, 4]);
+}

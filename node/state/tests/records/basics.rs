@@ -121,14 +121,16 @@ fn a_lone_copy_is_read_though_unconfirmed() {
 #[test]
 fn records_end_with_their_time_on_every_node() {
     let mut world = World::new(3, 9);
-    let put = |call| In::Put { call, id: id(1, 1), value: b"a".to_vec(), ttl: Span::secs(30) };
+    let put =
+        |call| In::Put { call, id: id(1, 1), value: b"a".to_vec(), ttl: Span::secs(30), group: 0 };
     world.call(0, put);
     world.pass(Span::secs(29));
     assert_eq!(value(world.get(1, id(1, 1))), Some(b"a".to_vec()));
     world.pass(Span::secs(3));
     (0..3).for_each(|h| assert_eq!(value(world.get(h, id(1, 1))), None));
     assert!(world.on_disk(&id(1, 1)).is_empty());
-    let put = |call| In::Put { call, id: id(1, 2), value: b"a".to_vec(), ttl: TTL_MAX + DAY };
+    let put =
+        |call| In::Put { call, id: id(1, 2), value: b"a".to_vec(), ttl: TTL_MAX + DAY, group: 0 };
     world.call(0, put);
     world.pass(TTL_MAX + Span::secs(10));
     assert_eq!(value(world.get(1, id(1, 2))), None);

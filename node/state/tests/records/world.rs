@@ -281,7 +281,7 @@ impl World {
 
     pub(crate) fn begin_put(&mut self, h: usize, id: RecordId, value: &[u8]) -> u64 {
         let value = value.to_vec();
-        self.call(h, |call| In::Put { call, id, value, ttl: DAY })
+        self.call(h, |call| In::Put { call, id, value, ttl: DAY, group: 0 })
     }
 
     pub(crate) fn stats(&self, h: usize) -> state::Stats {
@@ -314,7 +314,7 @@ impl World {
         ttl: Span,
     ) -> Result<Kept, StateError> {
         let value = value.to_vec();
-        let call = self.call(h, |call| In::Put { call, id, value, ttl });
+        let call = self.call(h, |call| In::Put { call, id, value, ttl, group: 0 });
         match self.wait(call) {
             Answer::Put(result) => result,
             other => panic!("{other:?}"),

@@ -40,6 +40,11 @@ impl Kept {
         Self(cache.eviction_policy(EvictionPolicy::lru()).build())
     }
 
+    pub(crate) fn clear(&self) {
+        self.0.invalidate_all();
+        self.0.run_pending_tasks();
+    }
+
     /// Does at once what is otherwise done now and then.
     #[cfg(test)]
     pub(super) fn settle(&self) {

@@ -229,15 +229,18 @@ async fn the_proof_is_bound_to_its_session_and_role() {
     assert!(matches!(answer, JoinAnswer::Refused(JoinRefusal::BadToken)));
 }
 
+const PULL: protocol::tables::Pull =
+    protocol::tables::Pull { heads: protocol::tables::Heads::new(), wants: None };
+
 #[tokio::test]
 async fn a_rejoin_needs_this_clusters_certificate_for_the_own_key() {
     let cluster = Cluster::new(1);
     let member = cluster.node(2);
     let rejoin = async |cert: MemberCert| {
         let hello = Hello { cert, ..cluster.hello(stranger().node()) };
-        transfer::rejoin(member.addr, &stranger(), &hello, &cluster.issuing.node(), PATIENCE).await
+        transfer::rejoin(member.addr, &stranger(), &hello, &PULL, PATIENCE).await
     };
-    assert_eq!(rejoin(cluster.cert(stranger().node())).await.unwrap().cert.node, member.id);
+    assert_eq!(rejoin(cluster.cert(stranger().node())).await.unwrap().0.cert.node, member.id);
     let forged = MemberCert::issue(&stranger(), cluster.id(), stranger().node(), vec![], now());
     for cert in [forged, cluster.cert(member.id), Cluster::new(9).cert(stranger().node())] {
         assert!(matches!(rejoin(cert).await, Err(JoinError::Broken { .. })));
@@ -251,7 +254,6 @@ async fn a_rejoin_does_not_believe_a_certificate_for_another_key() {
     let hello = cluster.hello(stranger().node());
     let mirror =
         cluster.node_with(transfer::TransferConfig { hello: hello.clone(), ..cluster.config(2) });
-    let answer =
-        transfer::rejoin(mirror.addr, &stranger(), &hello, &cluster.issuing.node(), PATIENCE).await;
+    let answer = transfer::rejoin(mirror.addr, &stranger(), &hello, &PULL, PATIENCE).await;
     assert!(matches!(answer, Err(JoinError::FakeMember { .. })));
 }

@@ -114,7 +114,7 @@ impl Cluster {
             udp: true,
             hello: self.hello(keypair.node()),
             keypair,
-            issuer: self.issuing.node(),
+            trust: protocol::trust::Trust::new(self.id(), self.issuing.node()),
             limits: Limits::default(),
             throttle_bytes_s: None,
         }
