@@ -9,6 +9,7 @@ use crate::admin::types::{
 use crate::clock::Clock;
 use crate::requests::entry::Requests;
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use common::files::unquote;
@@ -71,6 +72,13 @@ async fn add(State(parts): Parts, Json(wanted): Json<KeyRequest>) -> Answer<Chan
     let closes = matches!(role, Role::Use(..)) && !keys.are_required();
     let mut warnings: Vec<String> =
         closes.then(|| "from now on all nodes need a key".into()).into_iter().collect();
+    if let Role::Use(tenant, _) = &role
+        && !closes
+        && keys.lacks(tenant)
+    {
+        warnings
+            .push(format!("the tenant {} is new and has no quotas; check its spelling", tenant.0));
+    }
     let served = parts.local.catalog.models();
     let is_served =
         |name: &&String| served.iter().any(|it| it.name == **name || it.aliases.contains(name));
@@ -94,14 +102,25 @@ async fn add(State(parts): Parts, Json(wanted): Json<KeyRequest>) -> Answer<Chan
 
 async fn revoke(State(parts): Parts, Json(Named { id }): Json<Named>) -> Answer<Changed> {
     // The text may be a key, so it is not repeated.
-    let unknown = "no key has this id; give the 8 digits from `dynamo-node keys ls`";
+    let unknown = "no key has this id; give the 8 digits from `dynamo-node keys ls`. For a key of another node's key file, ask that node";
     let id = unquote(&id).to_ascii_lowercase();
-    let start = blake3::Hash::from_hex(format!("{id:0<64}"))
-        .ok()
-        .filter(|_| id.len() == 8)
-        .ok_or(unknown)?;
-    let mut digests = with_same_id(&parts.tables, start.into()).await?;
-    digests.extend(parts.tenants.keys.of_file().into_keys().filter(|it| key_id(it) == id));
+    let start = blake3::Hash::from_hex(format!("{id:0<64}")).map_err(|_| unknown)?.into();
+    let mut digests = match id.len() {
+        8 => with_same_id(&parts.tables, start).await?,
+        64 => vec![start],
+        _ => return Err(unknown.into()),
+    };
+    let of_file = parts.tenants.keys.of_file().into_keys().find(|it| key_id(it) == id);
+    let members = &parts.tables.members;
+    if let Some(digest) = of_file.filter(|_| members.issuers().get(&members.id) != Some(&true)) {
+        let digest = blake3::Hash::from_bytes(digest);
+        let why = format!(
+            "this member is no issuer; run `dynamo-node keys revoke {digest}` on one, which needs no copy of the key file"
+        );
+        return Err(Problem(StatusCode::CONFLICT, why));
+    }
+    digests.extend(of_file.filter(|it| !digests.contains(it)));
+    let id = key_id(&start);
     let last = digests.pop().ok_or(unknown)?;
     for digest in digests {
         parts.tables.command(Command::RevokeKey(digest)).await?;
@@ -144,6 +163,7 @@ async fn list(State(parts): Parts) -> Answer<KeyList> {
     let keys = parts.tables.read(|tables| {
         let keyring = &tables.access().keyring;
         let row = |key: &ApiKey, source| row(key, source, keyring.revoked().contains(&key.digest));
+        let of_file = of_file.filter(|key| !keyring.keys().contains_key(&key.digest));
         let of_file = of_file.map(|key| row(&key, "file"));
         keyring.keys().values().map(|key| row(key, "cluster")).chain(of_file).collect::<Vec<_>>()
     });
@@ -165,6 +185,10 @@ async fn set(
             )
         })
     };
+    check_name(&name)?;
+    if settings.is_empty() {
+        return Err("no setting is given; `dynamo-node tenants set --help` lists them".into());
+    }
     let settings = settings.into_iter().map(setting).collect::<Result<_, _>>()?;
     let tenant = TenantId(name.clone());
     let is_new = parts.tenants.keys.lacks(&tenant);

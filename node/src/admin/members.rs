@@ -13,9 +13,11 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use common::files::unquote;
 use protocol::access::Secrets;
+use protocol::event::MemberState;
 use protocol::id::NodeId;
 use protocol::sign::Keypair;
 use protocol::trust::UnixTime;
+use protocol::wire::handshake::VERSION_6;
 use tables::{Command, Refusal};
 
 pub(crate) fn routes(tables: TablesRef) -> Router {
@@ -36,7 +38,14 @@ pub(super) async fn change(
     id: Option<String>,
 ) -> Answer<Changed> {
     tables.command(command).await?;
-    let answers = tables.share_with_all().await;
+    let mut answers = tables.share_with_all().await;
+    for (node, answer) in &mut answers {
+        if tables.members.view_of(node, |it| it.version).flatten().is_some_and(|it| it <= VERSION_6)
+        {
+            *answer =
+                Err("it runs an older release, which does not enforce this; upgrade it".into());
+        }
+    }
     let confirmed = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| node);
     Ok(Json(Changed {
         id,
@@ -64,8 +73,12 @@ async fn nodes(State(tables): State<TablesRef>) -> Json<NodeList> {
     let member = |(node, issuer): (NodeId, bool)| {
         let known = members.roster.get(&node);
         let is_expired = known.as_ref().is_some_and(|it| it.cert.expires < Clock::unix());
-        let state =
-            if is_expired { "expired" } else { members.state_of(&node).map_or("dead", state_name) };
+        let state = match members.state_of(&node) {
+            _ if is_expired => "expired",
+            // It is still a member.
+            Some(MemberState::Left) => "stopped",
+            state => state.map_or("dead", state_name),
+        };
         let address = known.and_then(|it| it.contact.cluster.first().cloned());
         NodeRow { id: node.to_string(), state: state.into(), issuer, address }
     };

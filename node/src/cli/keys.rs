@@ -39,7 +39,7 @@ pub(crate) enum Keys {
     Ls(StatusArgs),
     /// Revoke a key on all nodes, also one of a key file.
     Revoke {
-        /// As `keys ls` prints it.
+        /// As `keys ls` prints it, or the key's whole digest.
         id: String,
         #[command(flatten)]
         output: StatusArgs,
@@ -67,7 +67,7 @@ fn seconds(text: &str) -> Result<u64, &'static str> {
     let duration = text.parse::<jiff::Span>().and_then(|span| span.to_duration(days)).ok();
     duration
         .and_then(|it| it.as_secs().try_into().ok())
-        .ok_or("give a time such as 30m, 12h or 90d")
+        .ok_or("give a time such as 30m, 12h or 90d, up to a hundred years")
 }
 
 /// A flag for each of [`Setting::ALL`].

@@ -4,7 +4,7 @@ use crate::admin::types::{
     Changed, Named, NodeList, NodeRow, Token, TokenList, TokenRequest, TokenRow,
 };
 use crate::cli::blocks::caveats;
-use crate::cli::client::{ClientArgs, StatusArgs, call, cell, show, typed};
+use crate::cli::client::{StatusArgs, call, cell, show, typed};
 use common::CliError;
 use common::files::{path_argument, write_secret};
 use common::print::{print, table};
@@ -32,7 +32,7 @@ pub(crate) struct TokenArgs {
     #[command(subcommand)]
     command: Option<Tokens>,
     #[command(flatten)]
-    client: ClientArgs,
+    output: StatusArgs,
     /// File to write; it must not exist.
     #[arg(long, required = true, value_name = "FILE", value_parser = path_argument())]
     out: Option<PathBuf>,
@@ -40,7 +40,7 @@ pub(crate) struct TokenArgs {
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=24 * 365))]
     hours: u64,
     /// How many nodes it may admit.
-    #[arg(long, default_value_t = 16)]
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
     /// Make the nodes that it admits issuers, which admit and remove members and make keys.
     #[arg(long)]
@@ -146,11 +146,18 @@ pub(crate) async fn token(args: TokenArgs) -> Result<(), CliError> {
             Err(CliError::usage("a token is secret and is not printed", "give --out a file name"))
         }
         (None, Some(out)) => {
+            // Tried first, so that no token is listed that nobody has.
+            write_secret(&out, "", false)?;
+            let _ = std::fs::remove_file(&out);
             let body =
                 json!(TokenRequest { hours: args.hours, uses: args.uses, issuer: args.issuer });
             let Token { token, serial } =
-                typed(call(&args.client, "/admin/v1/token", Some(body)).await?)?;
+                typed(call(&args.output.client, "/admin/v1/token", Some(body)).await?)?;
             write_secret(&out, &token, false)?;
+            if args.output.json {
+                print(json!({ "serial": serial }));
+                return Ok(());
+            }
             print(format_args!("token written to {}", out.display()));
             if !serial.is_empty() {
                 eprintln!("its serial is {serial}");

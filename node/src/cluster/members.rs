@@ -53,18 +53,19 @@ impl Standing {
                  that was right, run `dynamo-node nodes remove {node}`"
             )
         });
+        let lacks_secrets = tables.pull().wants.is_some();
+        let secrets = "this node lacks the keys of the last rotation; if that lasts, start an issuer that has them, or \
+                       run `dynamo-node rotate`";
+        let warnings = [(access.needs_rotation(), rotation), (lacks_secrets, secrets)];
+        let warnings =
+            warnings.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.into());
         Self {
             trust: access.trust(),
             listed: access.members().collect(),
             left: access.gone().iter().filter(|(node, by)| node == by).map(|(it, _)| *it).collect(),
             secrets: tables.secrets().clone(),
-            lacks_secrets: tables.pull().wants.is_some(),
-            warnings: access
-                .needs_rotation()
-                .then(|| rotation.into())
-                .into_iter()
-                .chain(late)
-                .collect(),
+            lacks_secrets,
+            warnings: warnings.chain(late).collect(),
         }
     }
 }

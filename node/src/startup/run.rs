@@ -16,7 +16,8 @@ use frontend::Cluster;
 use ractor::ActorRef;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{sleep, timeout};
@@ -44,8 +45,9 @@ pub(super) async fn run(
     let [term, int] = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
     let (node, routes) = compose(&dir, base, peer, hangups).await?;
     let Requests { jobs, local, config, tenants, .. } = &*node.view.requests;
+    let signalled = Arc::new(AtomicBool::new(false));
     if let (Ok(term), Ok(int)) = (term, int) {
-        jobs.run("signals", follow_signals(term, int, node.frontend.clone()));
+        jobs.run("signals", follow_signals([term, int], signalled.clone(), node.frontend.clone()));
     }
     let _ = node.frontend.cast(FrontendMessage::Serve(routes));
     let loaded = jobs.stop().run_until_cancelled(loaded(&node)).await;
@@ -67,7 +69,11 @@ pub(super) async fn run(
     let launchers: Vec<_> =
         local.engines.all().values().filter_map(|it| it.launcher.get().cloned()).collect();
     let engines = futures::future::join_all(launchers.iter().map(|it| it.stop()));
-    tokio::join!(stop(node), engines).0.and(loaded.unwrap_or(Ok(())))
+    let members = local.members.clone();
+    let outcome = tokio::join!(stop(node), engines).0.and(loaded.unwrap_or(Ok(())));
+    let is_asked = [&*signalled, &members.leaves].iter().any(|it| it.load(Ordering::Relaxed));
+    // A node that was asked to stop does not restart itself.
+    outcome.or_else(|fault| if fault.restarts() && is_asked { Ok(()) } else { Err(fault) })
 }
 
 /// Waits until every engine has loaded or failed, and the router knows them. It is an error if all have failed.
@@ -102,9 +108,14 @@ async fn knows_a_model(view: &View) {
 }
 
 /// The first SIGTERM or SIGINT begins a drain, and the second cuts it short.
-async fn follow_signals(mut term: Signal, mut int: Signal, frontend: ActorRef<FrontendMessage>) {
+async fn follow_signals(
+    [mut term, mut int]: [Signal; 2],
+    signalled: Arc<AtomicBool>,
+    frontend: ActorRef<FrontendMessage>,
+) {
     let mut next = async || tokio::select! { _ = term.recv() => (), _ = int.recv() => () };
     next().await;
+    signalled.store(true, Ordering::Relaxed);
     tracing::info!("stopping; a second signal stops without waiting for requests");
     let _ = frontend.cast(FrontendMessage::Leave { for_good: false });
     next().await;

@@ -206,7 +206,13 @@ impl Access {
         if !self.counts(&by, &order) {
             return false;
         }
-        if matches!(order, Order::Remove(..) | Order::Rotate(_) | Order::RevokeKey(_)) {
+        // An older release would not enforce these, and would open the cluster's engines to anybody.
+        if let Order::Remove(..)
+        | Order::Rotate(_)
+        | Order::Key(_)
+        | Order::RevokeKey(_)
+        | Order::Tenant(..) = order
+        {
             self.version_min = VERSION_6 + 1;
         }
         match order {

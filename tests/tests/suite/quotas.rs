@@ -101,6 +101,7 @@ async fn keys_have_roles_and_models_and_tenants_have_ceilings_and_rules() {
         ("tenants set a --priority 3", "above max_priority"),
         ("tenants set a --share 91", "from 0 to 90"),
         ("tenants set a/b", "not a valid tenant name"),
+        ("tenants set a", "no setting"),
         ("keys add", "name the key's tenant"),
         ("keys add --role admin --tenant a", "name no tenant"),
     ] {

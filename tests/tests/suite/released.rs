@@ -199,7 +199,8 @@ async fn nothing_is_withdrawn_beside_the_last_release_and_one_that_was_down_is_k
 
     cluster.fleet.node_mut(0).kill9().await.unwrap();
     cluster.sees(1, &older, "dead").await;
-    assert_eq!(cluster.report(1, "rotate")["pending"][0]["node"], older);
+    let pending = &cluster.report(1, "keys add --tenant a")["pending"][0];
+    assert!(pending["node"] == older && pending.to_string().contains("older release"), "{pending}");
     cluster.fleet.node_mut(0).restart().await.unwrap();
     eventually("the older release is named", async || {
         cluster.get(1, "/admin/v1/status").await["warnings"]

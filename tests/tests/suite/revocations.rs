@@ -90,6 +90,8 @@ async fn a_leaked_token_admits_nobody_and_its_uses_count_for_the_cluster() {
     first.meets(&second).await;
     token(&first, "once --uses 1");
     token(&first, "leaked --uses 7");
+    first.command("token --out leaked").refused_with(1, &["cannot write"]);
+    assert_eq!(first.report("token ls")["tokens"].as_array().unwrap().len(), 3);
     let _third = third.run(&join(&first, "once")).await;
     late.spawn(&join(&second, "once")).ended(PATIENCE).refused_with(1, &["used up"]);
     third.command("rotate").refused_with(1, &["no issuer"]);
@@ -143,6 +145,38 @@ async fn a_revoked_key_stays_revoked_on_a_node_that_is_restored_from_a_backup() 
     let _second = second.run(&with_file).await;
     first.meets(&second).await;
     assert_eq!([answer(&second, key).await, answer(&second, of_file).await], [401, 401]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_issuer_recovers_from_an_old_backup_and_revokes_a_key_that_it_has_never_seen() {
+    let bench = Bench::new();
+    let [issuer, plain] = ["issuer", "plain"].map(|name| Machine::new(&bench, name));
+    let key = "a-key-of-the-key-file";
+    bench.secret("keys.toml", format!("[[tenant]]\nname = 'a'\nkeys = ['{key}']"));
+    bench.file("c.toml", "[http]\nkeys = 'keys.toml'");
+    let running = issuer.run("start").await;
+    token(&issuer, "token");
+    let _plain = plain.run(&format!("{} --config c.toml", join(&issuer, "token"))).await;
+    issuer.meets(&plain).await;
+    drop(running);
+    copy_folder(&bench.path("issuer"), &bench.path("backup"));
+    let running = issuer.run("start").await;
+    issuer.report("rotate");
+    issuer.meets(&plain).await;
+    drop(running);
+    std::fs::remove_dir_all(bench.path("issuer")).unwrap();
+    std::fs::rename(bench.path("backup"), bench.path("issuer")).unwrap();
+    let _issuer = issuer.run("start").await;
+    let warnings = issuer.report("status")["warnings"].to_string();
+    assert!(warnings.contains("run `dynamo-node rotate`"), "{warnings}");
+    issuer.report("rotate");
+    issuer.meets(&plain).await;
+    token(&issuer, "next");
+
+    let id = text(&plain.report("keys ls")["keys"][0]["id"]);
+    let (error, _) = plain.command(&format!("keys revoke {id}")).refused(1);
+    issuer.report(error.split('`').nth(1).unwrap().trim_start_matches("dynamo-node "));
+    assert_eq!(answer(&plain, key).await, 401);
 }
 
 #[tokio::test(flavor = "multi_thread")]
