@@ -1,4 +1,4 @@
-//! Memory-mapping and SIMD primitives. The only crate with `unsafe`.
+//! Memory-mapping and SIMD primitives. Only this crate and `kernels/cuda` have `unsafe`.
 //!
 //! * [`MappedFile`]: a whole file as bytes, read lazily by the kernel (weights).
 //! * [`Pool`]: DRAM slots for blocks; who may read or write a slot is checked here, by an atomic

@@ -161,8 +161,8 @@ class Connector(base.KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
                 "name": vllm_cache.name(config, cache, self._layout, tensors),
             }
             hello = {"group": self._group, "rank": vllm.distributed.get_tensor_model_parallel_rank(), "layout": layout}
-            hello["copier"] = {"path": "torch", "gb_s": round(copier.self_test(), 2)}
-            self._worker = Worker(self._path, hello, copier)
+            copier.self_test()
+            self._worker = Worker(self._path, {**hello, "copier": copier.report}, copier)
 
     def wait_for_save(self) -> None:
         """Comes once in each step, after its work has begun."""

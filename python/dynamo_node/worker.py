@@ -86,6 +86,8 @@ class Worker:
     def __init__(self, path: str, hello: dict[str, Any], cache: Cache) -> None:
         replicas = hello["layout"]["replicas"]
         self._cache, self._offset = cache, hello["rank"] // replicas * hello["layout"]["part_bytes"]
+        # The cache changes it when it falls back to another path.
+        self._report: dict[str, Any] = hello.get("copier", {})
         # Workers with equal bytes take turns to save.
         self._replicas, self._turn = replicas, hello["rank"] % replicas
         # Oldest first. An old one stays mapped while blocks that it promised may be loaded.
@@ -156,3 +158,5 @@ class Worker:
             except Exception as error:  # noqa: BLE001 - the node reports it
                 if last:
                     _end_engine(repr(error))
+                if self._report:
+                    session.tell({"op": "copier", **self._report})

@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // reads the clock
 
+// Linked so that this module also exports the C interface that `cuda.py` loads.
+use cuda_copier as _;
 use protocol::block::StorageId;
 use protocol::card::BlobDigest;
 use protocol::event::{

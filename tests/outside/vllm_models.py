@@ -6,12 +6,14 @@ The last line is `N passed, N failed, N skipped`.
 import os
 import random
 import signal
+import subprocess
 import sys
 import threading
 import time
 import traceback
 import urllib.error
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -47,9 +49,19 @@ def is_clean(node, deaths=0):
     until("no lease is left", lambda: b"\ndynamo_node_leases 0" in send(node.port, "/metrics").read())
 
 
-def second_turn(name, flags):
+def emulated(fault=""):
+    """The variables with which a CPU vLLM uses the CUDA copier."""
+    file, source = Path(CACHE, "cuda/libcuda.so"), Path(__file__).parents[2] / "kernels/cuda/emulator/libcuda.cpp"
+    if not file.exists() or file.stat().st_mtime < max(it.stat().st_mtime for it in source.parents[1].rglob("*.c*")):
+        file.parent.mkdir(exist_ok=True)
+        subprocess.run(["c++", "-std=c++20", "-O2", "-shared", "-fPIC", "-DCUDA=13000", "-o", file, source], check=True)
+    return {"DYNAMO_COPIER": "cuda", "DYNAMO_EMULATOR": fault, "LD_LIBRARY_PATH": str(file.parent)}
+
+
+def second_turn(name, flags, copiers=("torch", "torch")):
+    variables = [emulated() if it == "cuda" else {} for it in copiers]
     # Slow enough that the first blocks are loaded while later ones are on their way.
-    with nodes(name, flags, config="[transfer]\nthrottle_mb_s = 4.0\n") as (first, second):
+    with nodes(name, flags, config="[transfer]\nthrottle_mb_s = 4.0\n", variables=variables) as (first, second):
         figures = first.engine()["connector"]
         size, hybrid = figures["block_tokens"], figures["checkpoint_bytes"] > 0
         assert hybrid == (name != "qwen3"), figures
@@ -87,6 +99,7 @@ def second_turn(name, flags):
         error = distance(fetched, computed)
         assert error < (1e-3 if name in EXACT else controls[-1] / 2), (error, controls)
 
+        assert copiers == tuple(it.engine()["connector"]["copier"]["path"].split("-")[0] for it in (first, second))
         loaded = second.engine()["connector"]
         assert 0 < loaded["loaded_ahead"] <= loaded["loaded_blocks"], loaded
         assert "ngram" not in flags or second.metric("spec_decode_num_drafts_total") > 0
@@ -157,10 +170,7 @@ def wrong_copy():
                 assert error.code == 401, error
             else:
                 raise AssertionError(f"{path} needs no key")
-        prompt = tokens(900)
-        right = node.complete(prompt, 12)
-        for _ in range(2):
-            node.complete(tokens(900), 1)
+        prompt, right = reload(node)
         node.fault.write_text("flip")
         try:
             answer = node.complete(prompt, 12)
@@ -173,6 +183,49 @@ def wrong_copy():
         own = next(it for it in node.status()["nodes"] if it["id"] == node.id)
         assert own["blocks"]["dram"] == 0, own
         assert node.complete(prompt, 12)[:2] == right[:2]
+
+
+def reload(node):
+    """Returns a prompt and its answer, which the engine must load from DRAM next time."""
+    prompt = tokens(900)
+    right = node.complete(prompt, 12)
+    for _ in range(2):
+        node.complete(tokens(900), 1)
+    return prompt, right
+
+
+def falls_back(node, words, deaths=0):
+    engine = node.engine()
+    assert (engine["connector"]["copier"]["path"], engine["deaths"]) == ("torch", deaths), engine
+    assert len(engine["warnings"]) == 1 and words in engine["warnings"][0], engine
+    prompt, right = reload(node)
+    again = node.complete(prompt, 12)
+    assert again[2]["dram"] > 0, again
+    is_same(again, right)
+
+
+def cuda_self_test():
+    with nodes("qwen3", SMALL, variables=[emulated("stride"), emulated("crash")]) as (wrong, crashed):
+        for node, words in [(wrong, "differs from its copy"), (crashed, "in the copier's self-test")]:
+            falls_back(node, words)
+
+
+def cuda_faults():
+    with nodes("qwen3", SMALL, count=1, variables=[emulated()]) as [node]:
+        prompt, right = reload(node)
+        node.fault.write_text("cuda")
+        again = node.complete(prompt, 12)
+        assert again[2]["dram"] > 0, again
+        is_same(again, right)
+        falls_back(node, "CUDA_ERROR_UNKNOWN")
+    with nodes("qwen3", SMALL, count=1, variables=[emulated()]) as [node]:
+        prompt, _ = reload(node)
+        node.fault.write_text("flip")
+        with suppress(urllib.error.HTTPError):
+            node.complete(prompt, 12)
+        node.fault.unlink()
+        until("it is back", lambda: (it := node.engine())["deaths"] == 1 and it["state"] == "up")
+        falls_back(node, "by the CUDA copier", deaths=1)
 
 
 def lent(source, target):
@@ -255,6 +308,10 @@ TESTS = {
     "qwen3-next": partial(second_turn, "qwen3-next", HALF),
     "lfm2": partial(second_turn, "lfm2", FLOAT),
     "ngram": partial(second_turn, "qwen3", f"{FLOAT} {NGRAM}"),
+    "cuda-saves": partial(second_turn, "gemma3", FLOAT, ("cuda", "torch")),
+    "cuda-loads": partial(second_turn, "lfm2", FLOAT, ("torch", "cuda")),
+    "cuda-self-test": cuda_self_test,
+    "cuda-faults": cuda_faults,
     "scarce-plain": partial(scarce_memory, "qwen3", 16, 1000),
     "scarce-windows": partial(scarce_memory, "gemma3", 32, 150),
     "scarce-state": partial(scarce_memory, "lfm2", 32, 150),

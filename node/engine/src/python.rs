@@ -1,5 +1,5 @@
-//! The Python package of `python/`, without its native module. The binary holds a copy, so that vLLM's
-//! connector and policies need no installation.
+//! The Python package of `python/`, with the CUDA copier in place of its native module. The binary holds a copy, so
+//! that vLLM's connector and policies need no installation.
 
 use std::ffi::OsString;
 use std::io;
@@ -7,13 +7,14 @@ use std::path::Path;
 
 macro_rules! package {
     ($($file:literal),*) => {
-        [$(($file, include_str!(concat!("../../../python/dynamo_node/", $file)))),*]
+        [$(($file, include_bytes!(concat!("../../../python/dynamo_node/", $file)).as_slice())),*]
     };
 }
-const PACKAGE: [(&str, &str); 12] = package!(
+const PACKAGE: [(&str, &[u8]); 13] = package!(
     "__init__.py",
     "backlog.py",
     "copier.py",
+    "cuda.py",
     "guard.py",
     "layout.py",
     "learned.py",
@@ -24,15 +25,17 @@ const PACKAGE: [(&str, &str); 12] = package!(
     "vllm_cache.py",
     "worker.py"
 );
+const COPIER: (&str, &[u8]) = ("libcuda_copier.so", include_bytes!(env!("CUDA_COPIER")));
 
 /// Writes the package below `folder`; returns a `PYTHONPATH` that has it before `inherited`.
 pub fn install(folder: &Path, inherited: Option<OsString>) -> io::Result<OsString> {
     let package = folder.join("python/dynamo_node");
     std::fs::create_dir_all(&package)?;
-    for (file, text) in PACKAGE.map(|(file, text)| (package.join(file), text)) {
+    for (file, bytes) in PACKAGE.into_iter().chain([COPIER]) {
+        let file = package.join(file);
         // Another child may be reading it.
-        if std::fs::read(&file).ok().as_deref() != Some(text.as_bytes()) {
-            std::fs::write(file, text)?;
+        if std::fs::read(&file).ok().as_deref() != Some(bytes) {
+            std::fs::write(file, bytes)?;
         }
     }
     let paths =

@@ -45,6 +45,15 @@ fn overview(status: &Status) -> Vec<String> {
         if matches!(state, "loading" | "stopping") {
             lines.push(format!("engine {name} here: {state}"));
         }
+        let copier = engine.details.get("connector").map(|it| &it["copier"]);
+        if let Some((path, speed)) =
+            copier.and_then(|it| it["path"].as_str().zip(it["gb_s"].as_f64()))
+        {
+            lines.extend(
+                (speed > 0.0)
+                    .then(|| format!("engine {name} here: copies by {path} at {speed} GB/s")),
+            );
+        }
         lines.extend(
             engine.warnings.iter().map(|warning| format!("warning: engine {name}: {warning}")),
         );
@@ -122,6 +131,11 @@ mod tests {
         assert_eq!(
             new[old.len()..],
             ["wire: version 6 (oldest spoken: 5), site level 5", "warning: this node is alone"]
+        );
+        status["engines"] =
+            json!([{"name": "0", "connector": {"copier": {"path": "cuda-kernel", "gb_s": 41.5}}}]);
+        assert!(
+            lines(&status).contains(&"engine 0 here: copies by cuda-kernel at 41.5 GB/s".into())
         );
     }
 }

@@ -19,6 +19,7 @@ fn table() -> BTreeMap<&'static str, Vec<&'static str>> {
     BTreeMap::from([
         ("protocol", vec![]),
         ("kernels", vec![]),
+        ("cuda-copier", vec![]),
         ("model", vec!["protocol", "kernels"]),
         ("kvstore", vec!["protocol"]),
         ("gossip", vec!["protocol"]),

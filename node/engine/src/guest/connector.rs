@@ -47,6 +47,11 @@ pub(super) fn unshared(why: &str) -> String {
     format!("vLLM's KV blocks do not reach DRAM, NVMe or other nodes: {why}")
 }
 
+/// The warning for an engine that runs without the CUDA copier.
+pub(super) fn without_cuda(why: &str) -> String {
+    format!("vLLM copies KV blocks with torch, not with the CUDA copier: {why}")
+}
+
 /// Answers an operation for a guest that runs without its connector in this life.
 pub(super) fn decline(op: &EngineOp, outbox: &Outbox) {
     if let EngineOp::Import { op, .. } = *op {
@@ -73,6 +78,16 @@ struct Figures {
     save_s: f64,
     copied_blocks: u64,
     copy_s: f64,
+}
+
+impl Figures {
+    /// Of several workers, one that has fallen back is shown.
+    fn note(&mut self, copier: Copier) {
+        if self.copier.why.is_none() {
+            copier.why.iter().for_each(|why| tracing::warn!("{}", without_cuda(why)));
+            self.copier = copier;
+        }
+    }
 }
 
 struct State {
@@ -167,7 +182,9 @@ impl Connector {
         if let Some(why) = &state.off {
             return Some(unshared(why));
         }
-        let some = state.workers.values().map(BTreeSet::len).find(|some| *some < all)?;
+        let Some(some) = state.workers.values().map(BTreeSet::len).find(|some| *some < all) else {
+            return state.figures.copier.why.as_deref().map(without_cuda);
+        };
         Some(unshared(&format!(
             "only {some} of its {all} workers have connected; all must run on this machine"
         )))
@@ -209,7 +226,7 @@ impl Connector {
                 // It says when it has mapped them.
                 peer.receive::<Value>().await?;
                 let mut state = lock(&self.state);
-                state.figures.copier = copier;
+                state.figures.note(copier);
                 if !state.workers.entry(group).or_default().insert(rank) {
                     return Err(io::Error::other("two engines use one socket; give each its own"));
                 }
@@ -268,6 +285,10 @@ impl Connector {
             Message::Off { why } => {
                 tracing::warn!("{}", unshared(&why));
                 *off = Some(why);
+                None
+            }
+            Message::Copier(copier) => {
+                figures.note(copier);
                 None
             }
             Message::Corrupt => {

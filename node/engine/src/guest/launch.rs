@@ -38,6 +38,9 @@ const BLAME: [(&str, &[&str]); 2] = [
     (vllm::GUARD_FLAG, &["middleware", "dynamo_node"]),
 ];
 
+/// The variable that turns the CUDA copier off. It counts among the node's flags.
+const COPIER: &str = "DYNAMO_COPIER";
+
 /// Flags that the node must decide.
 const RESERVED: [&str; 5] = ["--host", "--port", "--uds", "--api-key", "--served-model-name"];
 /// With these, vLLM cannot publish KV events on a Unix socket.
@@ -238,7 +241,10 @@ impl Launcher {
     pub async fn open(&self) -> Result<Opened, ServerError> {
         self.stop().await;
         let failure = lock(&self.process).as_ref().and_then(|last| last.connector_failure());
-        lock(&self.failed).extend(failure.map(|why| (vllm::CONNECTOR_FLAG, why)));
+        let culprit = |why: &str| {
+            if why.contains("by the CUDA copier") { COPIER } else { vllm::CONNECTOR_FLAG }
+        };
+        lock(&self.failed).extend(failure.map(|why| (culprit(&why), why)));
         let blamed = lock(&self.failed).clone();
         let opened = match &self.settings.place {
             Place::Attached { endpoint, model, or_only, events, socket } => {
@@ -336,6 +342,7 @@ impl Launcher {
             .args(&launch.args)
             .envs(ENVIRONMENT.into_iter().filter(|(name, _)| std::env::var_os(name).is_none()));
         command.envs(&launch.env).env("VLLM_API_KEY", key.as_str());
+        command.envs(failed.contains_key(COPIER).then_some((COPIER, "torch")));
         let inherited =
             launch.env.get("PYTHONPATH").map(Into::into).or_else(|| std::env::var_os("PYTHONPATH"));
         command.env(
@@ -372,6 +379,7 @@ impl Launcher {
                     vllm::CONNECTOR_FLAG => connector::unshared(&format!(
                         "it runs without the connector, because {why}; remove the cause, and restart the node"
                     )),
+                    COPIER => connector::without_cuda(&format!("{why}; report this")),
                     _ => format!(
                         "some of vLLM's routes need no key: it runs without the node's {flag}, because {why}"
                     ),
@@ -388,7 +396,11 @@ impl Launcher {
                 lock(&self.unknown).extend(ours);
                 let passed = |flag: &str| flags.iter().any(|(ours, _)| *ours == flag);
                 let blamed = BLAME.iter().find(|(flag, words)| passed(flag) && process.blames(words));
-                if let Some((flag, _)) = blamed.filter(|_| said.is_empty()) {
+                if process.is_testing_cuda() {
+                    let why = format!("{} in the copier's self-test", error.message);
+                    tracing::warn!(engine = engine.0, "{why}; starting it without that");
+                    lock(&self.failed).insert(COPIER, why);
+                } else if let Some((flag, _)) = blamed.filter(|_| said.is_empty()) {
                     tracing::warn!(engine = engine.0, "{}; starting it without {flag}", error.message);
                     lock(&self.failed).insert(flag, error.message.clone());
                 }

@@ -65,6 +65,9 @@ const REMEDIES: [(&[&str], &str); 6] = [
 
 /// What the connector writes before it ends an engine whose copies are wrong.
 const CONNECTOR_FAILED: &str = "dynamo-node's connector failed";
+/// What each of its workers writes before and after the self-test that may crash it.
+const CUDA_TEST: [(&str, i32); 2] =
+    [("dynamo-node tests its CUDA copier", 1), ("dynamo-node has tested its CUDA copier", -1)];
 
 /// The level of a line of vLLM, SGLang, uvicorn or Python. It may follow a process name and a time.
 fn level(line: &str) -> Option<Level> {
@@ -84,6 +87,8 @@ struct Log {
     erred: Instant,
     lines: VecDeque<String>,
     written: Instant,
+    /// Workers that are testing the CUDA copier.
+    cuda_tests: i32,
 }
 
 /// Dropping it ends the engine, and so does the node's death.
@@ -134,6 +139,10 @@ async fn relay(engine: EngineId, output: pipe::Receiver, log: Arc<Mutex<Log>>) {
                     log.errors.push(line.clone());
                 }
             }
+            // Workers share the pipe, so a line may have the words of several.
+            for (words, step) in CUDA_TEST {
+                log.cuda_tests += step * line.matches(words).count() as i32;
+            }
             if log.lines.len() == LINES_KEPT {
                 log.lines.pop_front();
             }
@@ -167,7 +176,7 @@ impl Process {
         let program = command.as_std().get_program().to_string_lossy().into_owned();
         tracing::info!(engine = engine.0, pid, "started {program}");
         let (errors, erred, lines) = (Vec::new(), Instant::now(), VecDeque::new());
-        let log = Arc::new(Mutex::new(Log { errors, erred, lines, written: erred }));
+        let log = Arc::new(Mutex::new(Log { errors, erred, lines, written: erred, cuda_tests: 0 }));
         let output = pipe::Receiver::from_owned_fd(output.into())?;
         let relay = tokio::spawn(relay(engine, output, log.clone()));
         let (exited, exit) = watch::channel(None);
@@ -203,6 +212,10 @@ impl Process {
         let frames = log.lines.iter().filter(|line| line.contains("/dynamo_node/"));
         let mut lines = log.cause().into_iter().chain(frames).map(|line| line.to_lowercase());
         lines.any(|line| words.iter().any(|word| line.contains(word)))
+    }
+
+    pub(super) fn is_testing_cuda(&self) -> bool {
+        lock(&self.log).cuda_tests > 0
     }
 
     /// Why the connector has ended it, if it has.

@@ -37,6 +37,8 @@ pub(super) enum Role {
 pub(super) struct Copier {
     path: String,
     gb_s: f64,
+    /// Why it is not the CUDA copier, where that was tried.
+    pub(super) why: Option<String>,
 }
 
 /// A block is one part for each tensor-parallel worker, in the order of their ranks.
@@ -70,6 +72,8 @@ pub(super) enum Message {
     Done { step: u64, load_s: f64, save_s: f64 },
     /// The scheduler has met something unexpected, and neither loads nor saves from now on.
     Off { why: String },
+    /// A worker has fallen back to another way to copy.
+    Copier(Copier),
     /// A worker has read back other bytes than it copied.
     Corrupt,
 }
