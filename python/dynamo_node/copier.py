@@ -60,8 +60,8 @@ class Copier:
         # The GB/s of each path that has passed the self-test.
         self._speeds: dict[str, float] = {}
         self._path = TORCH
-        # For the node: the path, its speed, and why it is not the CUDA copier.
-        self.report: dict[str, Any] = {}
+        # For the node: the path, its speed, why the CUDA copier has failed, and the methods that the driver refuses.
+        self.report: dict[str, Any] = {"refused": []}
 
     def _lane(self) -> tuple[Any, Any, Any]:
         """A stream, and a buffer on the device and in page-locked memory."""
@@ -206,12 +206,14 @@ class Copier:
             for group, layers in self._bytes.items():
                 pieces = [it for layer in layers for it in cuda.pieces(layer.data_ptr(), layer.shape, layer.stride())]
                 lane.add_group(group, len(layers[0]), pieces)
-        self._speeds["plain"] = self._test("plain")
         for method in cuda.METHODS[1:]:
             try:
                 self._speeds[method] = self._test(method)
-            except cuda.OldDriver:
+            except cuda.CudaError as error:
+                self.report["refused"].append(f"cuda-{method} is not available: {error}")
                 self._zero()
+        # Last, so that it also shows whether a refusal has ruined the context.
+        self._speeds["plain"] = self._test("plain")
 
     def _zero(self) -> None:
         """A test that ends early leaves its patterns."""

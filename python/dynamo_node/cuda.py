@@ -27,10 +27,6 @@ class CudaError(Exception):
     """Has a cause and a remedy."""
 
 
-class OldDriver(CudaError):
-    """Another method may work."""
-
-
 @cache
 def _library() -> ctypes.CDLL:
     """The node writes it beside this file. In the wheel, it is a part of the native module."""
@@ -56,7 +52,7 @@ def _library() -> ctypes.CDLL:
 
 def _check(error: bytes | None) -> None:
     if error is not None:
-        raise (OldDriver if b"update the NVIDIA driver" in error else CudaError)(error.decode())
+        raise CudaError(error.decode())
 
 
 def pieces(address: int, shape: Sequence[int], strides: Sequence[int]) -> list[Piece]:

@@ -195,7 +195,7 @@ class Faults(unittest.TestCase):
     def test_a_driver_that_refuses_the_kernels_still_copies(self):
         cache = Cache(self, LAYOUTS["contiguous"])
         with fault("cuModuleLoadData:222"):
-            self.assertRaises(cuda.OldDriver, cache.is_right, "kernel", True)
+            self.assertRaisesRegex(cuda.CudaError, "update the NVIDIA driver", cache.is_right, "kernel", True)
             self.assertTrue(cache.is_right("plain", True))
 
     def test_older_drivers(self):

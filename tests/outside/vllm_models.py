@@ -211,7 +211,9 @@ def cuda_self_test():
 
 
 def cuda_faults():
-    with nodes("qwen3", SMALL, count=1, variables=[emulated()]) as [node]:
+    with nodes("qwen3", SMALL, count=1, variables=[emulated("cuModuleLoadData:222")]) as [node]:
+        said = subprocess.check_output([BINARY, "status", "--node", str(node.port)], text=True)
+        assert "copies by cuda-" in said and "cuda-kernel is not available" in said, said
         prompt, right = reload(node)
         node.fault.write_text("cuda")
         again = node.complete(prompt, 12)

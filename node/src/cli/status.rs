@@ -54,6 +54,10 @@ fn overview(status: &Status) -> Vec<String> {
                     .then(|| format!("engine {name} here: copies by {path} at {speed} GB/s")),
             );
         }
+        let refused = copier.and_then(|it| it["refused"].as_array()).into_iter().flatten();
+        lines.extend(
+            refused.filter_map(|why| Some(format!("engine {name} here: {}", why.as_str()?))),
+        );
         lines.extend(
             engine.warnings.iter().map(|warning| format!("warning: engine {name}: {warning}")),
         );

@@ -39,6 +39,9 @@ pub(super) struct Copier {
     gb_s: f64,
     /// Why it is not the CUDA copier, where that was tried.
     pub(super) why: Option<String>,
+    /// The CUDA copier's methods that the driver refuses, with the reasons.
+    #[serde(default)]
+    refused: Vec<String>,
 }
 
 /// A block is one part for each tensor-parallel worker, in the order of their ranks.
