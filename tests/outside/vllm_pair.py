@@ -101,8 +101,12 @@ def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), 
             if not ready:
                 waits.pop()()
         for node, wait in zip(all, waits):
+            while wait()["engines"][0]["state"] == "loading":
+                time.sleep(0.2)
             node.id, node.pid = wait()["self"], wait.pid
         try:
+            for node in all:
+                until("it knows all engines", lambda node=node: sum(len(it["engines"]) for it in node.status()["nodes"]) == count)
             yield all
         except Exception:
             for node in all:
