@@ -16,6 +16,8 @@ from statistics import median
 from servers import ask, free_port, running
 
 CONFIG = '[engine]\nkind = "mock"\n[dram]\nmib = 1\n[nvme]\nmib = 0\n'
+# So many nodes on one machine would use its cores for heartbeats. Changes of access do not travel with these.
+RARE_HEARTBEATS = "[gossip]\nheartbeat_ms = 10000\nsuspect_ms = 40000\ndead_ms = 80000\n"
 CHAT = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": 1}
 
 
@@ -36,10 +38,10 @@ def alive(port):
 
 
 @contextmanager
-def cluster(count):
+def cluster(count, config=""):
     """Yields the HTTP ports and the process ids."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as nodes:
-        Path(folder, "node.toml").write_text(CONFIG)
+        Path(folder, "node.toml").write_text(CONFIG + config)
         ports, pids, join = [], [], ["start"]
         for n in range(count):
             port, listen = free_port(), 21000 + 2 * n
@@ -69,7 +71,7 @@ def confirmed_ms(port, path, body):
 
 
 def revocations(count):
-    with cluster(count) as (ports, _):
+    with cluster(count, RARE_HEARTBEATS) as (ports, _):
         keys, removals = [], []
         for port in ports[:3]:
             key = add_key(port, "a")
@@ -130,8 +132,8 @@ def many_keys():
             print(f"{count} keys, made in {took:.0f} s: {us:.0f} µs of CPU for GET /v1/models ({us / base:.2f}x)")
 
 
-revocations(int((sys.argv[2:] or [64])[0]))
 with cluster(5) as (five, _):
     overshoot(five, "steady", 0.2)
     overshoot(five, "eager", 0)
 many_keys()
+revocations(int((sys.argv[2:] or [64])[0]))
