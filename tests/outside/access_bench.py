@@ -44,7 +44,7 @@ def cluster(count, config=""):
         Path(folder, "node.toml").write_text(CONFIG + config)
         ports, pids, join = [], [], ["start"]
         for n in range(count):
-            port, listen = free_port(), 21000 + 2 * n
+            port, listen = free_port(), free_port()
             flags = f"--config node.toml --data-dir {n} --http {port} --listen {listen}".split()
             wait = nodes.enter_context(running([sys.argv[1], *join, *flags], Path(folder, f"{n}.log"), port, cwd=folder))
             wait()
@@ -52,7 +52,7 @@ def cluster(count, config=""):
                 time.sleep(0.05)
             ports.append(port)
             pids.append(wait.pid)
-            join = ["join", "21000", "--token-file", "0/join-token"]
+            join = join if n else ["join", str(listen), "--token-file", "0/join-token"]
         while any(alive(port) < count for port in ports):
             time.sleep(0.5)
         yield ports, pids

@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import signal
 import socket
 import subprocess
@@ -15,12 +16,13 @@ GIVEN = set()
 
 
 def free_port():
+    """The next one is free too, as a cluster port needs. Both lie below those of outgoing connections."""
     while True:
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port = listener.getsockname()[1]
-        if port not in GIVEN:
-            GIVEN.add(port)
-            return port
+        port = secrets.choice(range(20_000, 32_000, 2))
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)), socket.create_server(("127.0.0.1", port + 1)):
+            if port not in GIVEN:
+                GIVEN.add(port)
+                return port
 
 
 def send(port, path, body=None):
