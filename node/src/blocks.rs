@@ -3,6 +3,5 @@
 pub(crate) mod bucket;
 pub(crate) mod orders;
 pub(crate) mod pools;
-pub(crate) mod purge_log;
 pub(crate) mod purges;
 pub(crate) mod removals;

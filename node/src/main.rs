@@ -26,6 +26,7 @@ mod logging;
 mod outdated;
 mod requests;
 mod startup;
+mod table_store;
 mod tenants;
 mod usage;
 

@@ -45,7 +45,7 @@ pub struct Audit {
     _writer: Thread,
 }
 
-/// Joined on drop: it holds the node's records, and RocksDB must be closed before the process ends.
+/// Joined on drop, so that the remaining events are written.
 struct Thread(Option<std::thread::JoinHandle<()>>);
 
 impl Drop for Thread {

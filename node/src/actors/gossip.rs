@@ -33,7 +33,7 @@ pub(crate) struct State {
 impl State {
     fn follow_trust(&mut self) {
         self.gossip.machine.config_mut().issuing = self.members.issuing();
-        let trust = Box::new(self.members.standing.borrow().trust.clone());
+        let trust = Box::new(self.members.access.borrow().trust.clone());
         self.gossip.input(gossip::In::Trust(trust));
     }
 }

@@ -168,7 +168,7 @@ impl TablesRef {
     }
 
     /// Makes sure that a member has applied all purges that this node knows.
-    pub(crate) async fn share(&self, member: NodeId) -> Result<(), String> {
+    pub(crate) async fn share_purges(&self, member: NodeId) -> Result<(), String> {
         let is_current = |current: &BTreeMap<_, _>| {
             self.members.view_of(&member, |view| current.get(&member) == Some(&view.incarnation))
                 == Some(true)
@@ -176,10 +176,10 @@ impl TablesRef {
         if (**self.current.load()).as_ref().is_none_or(is_current) {
             return Ok(());
         }
-        self.share_all(member).await
+        self.share(member).await
     }
 
-    async fn share_all(&self, member: NodeId) -> Result<(), String> {
+    async fn share(&self, member: NodeId) -> Result<(), String> {
         self.wait(move |call| In::Share(call, member))
             .await
             .map(drop)
@@ -188,12 +188,12 @@ impl TablesRef {
 
     /// Which members have applied all that this node knows.
     pub(crate) async fn share_with_all(&self) -> Answers<()> {
-        let one = async |member| (member, self.share_all(member).await);
+        let one = async |member| (member, self.share(member).await);
         futures::future::join_all(self.members.others().into_iter().map(one)).await
     }
 
     /// Waits a moment for the purges that this node has missed; members of an older release answer no pull.
-    pub(crate) async fn catch_up(&self) {
+    pub(crate) async fn catch_up_on_purges(&self) {
         if !self.members.others().is_empty() {
             let _ = self.wait(In::CatchUp).await;
         }

@@ -37,7 +37,9 @@ impl State {
                 return bucket.fetch(&op, &pool, deadline, &progress).await;
             }
             // A peer that has missed a purge may still have its blocks.
-            if tokio::time::timeout_at(deadline.into(), tables.share(op.from)).await == Ok(Ok(())) {
+            if tokio::time::timeout_at(deadline.into(), tables.share_purges(op.from)).await
+                == Ok(Ok(()))
+            {
                 let addresses = peers.members.roster.addresses(&op.from);
                 peers.transfer.fetch(op, &addresses, pool, deadline, progress).await;
             }

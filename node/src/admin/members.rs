@@ -56,7 +56,7 @@ pub(super) async fn change(
             .map(NodeId::to_string)
             .collect(),
         pending: Pending::of(&answers),
-        warnings: tables.members.standing.borrow().warnings.clone(),
+        warnings: tables.members.access.borrow().warnings.clone(),
     }))
 }
 
@@ -83,9 +83,9 @@ async fn nodes(State(tables): State<TablesRef>) -> Json<NodeList> {
         NodeRow { id: node.to_string(), state: state.into(), issuer, address }
     };
     let mut nodes: Vec<_> = members.issuers().into_iter().map(member).collect();
-    let standing = members.standing.borrow();
-    nodes.extend(standing.trust.gone.iter().map(|node| {
-        let state = if standing.left.contains(node) { "left" } else { "removed" };
+    let access = members.access.borrow();
+    nodes.extend(access.trust.gone.iter().map(|node| {
+        let state = if access.left.contains(node) { "left" } else { "removed" };
         NodeRow { id: node.to_string(), state: state.into(), ..NodeRow::default() }
     }));
     Json(NodeList { nodes })
@@ -96,7 +96,7 @@ async fn remove(
     Json(Named { id }): Json<Named>,
 ) -> Answer<Changed> {
     let id = unquote(&id).trim_end_matches('*').to_ascii_lowercase();
-    let mut known = tables.members.standing.borrow().trust.gone.clone();
+    let mut known = tables.members.access.borrow().trust.gone.clone();
     known.extend(tables.members.all());
     known.retain(|node| id.len() >= 8 && node.to_string().starts_with(&id));
     let node = match (known.first(), known.len()) {

@@ -96,9 +96,9 @@ async fn audit(
 
 /// A ticket holds nothing secret.
 async fn ticket(State(members): State<Arc<Members>>) -> Json<Ticket> {
-    let (standing, addresses) = (members.standing.borrow(), members.contact.cluster.join(","));
+    let (access, addresses) = (members.access.borrow(), members.contact.cluster.join(","));
     Json(Ticket {
-        ticket: format!("dnt1-{}-{}@{addresses}", standing.trust.cluster, standing.secrets.key),
+        ticket: format!("dnt1-{}-{}@{addresses}", access.trust.cluster, access.secrets.key),
     })
 }
 
@@ -135,15 +135,7 @@ struct Leaving {
 async fn leave(
     State((frontend, members)): State<(ActorRef<FrontendMessage>, Arc<Members>)>,
 ) -> Answer<Leaving> {
-    let mut others = members.issuers();
-    if others.remove(&members.id) == Some(true)
-        && !others.is_empty()
-        && !others.values().any(|it| *it)
-    {
-        let why = "this node is the last issuer, and without one the members' certificates expire within a week; \
-                   first join a node with a token of `dynamo-node token --issuer`, or remove the other members";
-        return Err(Problem(StatusCode::CONFLICT, why.into()));
-    }
+    tables::check_leave(&members.id, members.issuers())?;
     members.leaves.store(true, Ordering::Relaxed);
     let _ = frontend.cast(FrontendMessage::Leave { for_good: true });
     Ok(Json(Leaving { leaving: true }))

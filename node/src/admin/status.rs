@@ -188,7 +188,7 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
             .chain(all.values().flat_map(|engine| engine.warnings(pools)))
             .chain(sources.outdated.all().filter_map(|(_, warning)| warning))
             .chain(failures)
-            .chain(members.standing.borrow().warnings.clone())
+            .chain(members.access.borrow().warnings.clone())
             .chain(sources.requests.tenants.key_file_warning())
             .chain(displaced)
             .collect(),

@@ -1,10 +1,10 @@
 //! The bucket as this node uses it: priced, and swept now and then.
 
-use crate::blocks::purge_log::PurgeLog;
 use crate::clock::Clock;
 use crate::cluster::members::Members;
 use crate::database::{get, put};
 use crate::events::{Event, Events};
+use crate::table_store::TableStore;
 use common::CliError;
 use parking_lot::Mutex;
 use protocol::block::{BlockKey, SignedDigest};
@@ -29,7 +29,7 @@ const REWRITE_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 struct Cluster {
     members: Arc<Members>,
-    purges: Arc<PurgeLog>,
+    purges: Arc<TableStore>,
 }
 
 impl bucket::Cluster for Cluster {
@@ -76,7 +76,7 @@ impl Bucket {
     pub(crate) fn open(
         config: &bucket::Config,
         members: Arc<Members>,
-        purges: Arc<PurgeLog>,
+        purges: Arc<TableStore>,
         records: Arc<Records>,
         events: Events,
     ) -> Result<Option<Arc<Self>>, CliError> {
@@ -128,7 +128,7 @@ impl Bucket {
             if ordered {
                 tokio::time::sleep(REWRITE_WITHIN).await;
             }
-            let tombstones = self.cluster.purges.count();
+            let tombstones = self.cluster.purges.purge_count();
             let done = self.store.sweep(tombstones > swept).await;
             // A write that was under way at a purge may land after the first sweep.
             let members = self.cluster.members.all().count() as u32;

@@ -2,8 +2,8 @@
 
 use crate::actors::block_manager::BlockManagerRef;
 use crate::actors::messages::{BlockCall, OpenDisk};
-use crate::blocks::purge_log::PurgeLog;
 use crate::events::{Event, Events};
+use crate::table_store::TableStore;
 use common::CliError;
 use protocol::block::StorageId;
 use protocol::disk::DiskEvent;
@@ -16,7 +16,7 @@ use tiers::nvme::NvmeTier;
 const POLL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Purges {
-    pub(crate) log: Arc<PurgeLog>,
+    pub(crate) log: Arc<TableStore>,
     /// Held from a tombstone's arrival until the block manager has applied it.
     applying: tokio::sync::Mutex<()>,
     block_manager: BlockManagerRef,
@@ -26,11 +26,15 @@ pub(crate) struct Purges {
 }
 
 impl Purges {
-    pub(crate) fn new(log: Arc<PurgeLog>, block_manager: BlockManagerRef, events: Events) -> Self {
+    pub(crate) fn new(
+        log: Arc<TableStore>,
+        block_manager: BlockManagerRef,
+        events: Events,
+    ) -> Self {
         block_manager.send(kvstore::In::Purge {
             call: 0,
             blocks: Vec::new(),
-            tombstones: log.count(),
+            tombstones: log.purge_count(),
         });
         Self {
             log,
@@ -53,8 +57,9 @@ impl Purges {
         batch.tombstones.iter().for_each(|it| events.publish(Event::Purge(it.into())));
         keepers.lock().retain(|forget| batch.tombstones.iter().all(|it| forget(&it.blocks)));
         let blocks = batch.tombstones.into_iter().map(|it| it.blocks).collect();
-        let done =
-            block_manager.carry_out(|reply| BlockCall::Purge(blocks, log.count(), reply)).await?;
+        let done = block_manager
+            .carry_out(|reply| BlockCall::Purge(blocks, log.purge_count(), reply))
+            .await?;
         events.publish(Event::Purged { blocks: done.blocks });
         Ok(done.blocks)
     }
@@ -72,7 +77,7 @@ impl Purges {
         let disk = OpenDisk { tier: tier.clone(), purged, first };
         self.block_manager.tell(BlockCall::SetDisk(storage, Some(disk)));
         if missed && !self.block_manager.disks().await.is_empty() {
-            tokio::task::block_in_place(|| self.log.note_applied(&tier, self.log.count()));
+            tokio::task::block_in_place(|| self.log.note_applied(&tier, self.log.purge_count()));
         }
         Ok(())
     }
@@ -89,7 +94,7 @@ impl Purges {
     pub(crate) async fn settle(self: Arc<Self>) {
         let mut noted = 0;
         loop {
-            let count = self.log.count();
+            let count = self.log.purge_count();
             drop(self.applying.lock().await);
             let mut begun = None;
             while count > noted {

@@ -5,10 +5,9 @@ use crate::actors::tables::TablesRef;
 use crate::clock::Clock;
 use crate::database::get;
 use crate::events::{Event, Events};
-use protocol::hash::HASH_VERSION;
 use protocol::sign::Keypair;
 use protocol::trust::{JoinRole, JoinToken, MemberCert};
-use protocol::wire::handshake::{VERSION, VERSION_6};
+use protocol::wire::handshake::VERSION_6;
 use protocol::wire::join::{Admission, JoinAnswer, JoinRefusal, JoinRequest};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,34 +50,12 @@ impl Admissions {
         }
     }
 
-    /// Checks all that the tables do not.
     fn check(&self, request: &JoinRequest, exporter: &[u8; 32]) -> Result<JoinToken, JoinRefusal> {
         let members = &self.tables.members;
-        let trust = members.standing.borrow().trust.clone();
         if !members.caught_up.initialized() {
             return Err(JoinRefusal::Busy);
         }
-        if !(trust.version_min..=VERSION).contains(&request.version) {
-            return Err(JoinRefusal::Version("version".into()));
-        }
-        if request.hash_version != HASH_VERSION {
-            return Err(JoinRefusal::Version("hash_version".into()));
-        }
-        let issuing = members.issuing().ok_or(JoinRefusal::NotIssuer)?;
-        if request.token.cluster != trust.cluster {
-            return Err(JoinRefusal::BadToken);
-        }
-        if request.token.issuer != issuing.node() {
-            let is_earlier = trust.keys.contains(&request.token.issuer);
-            return Err(if is_earlier { JoinRefusal::Revoked } else { JoinRefusal::BadToken });
-        }
-        let token = JoinToken::issue(&issuing, request.token.clone());
-        if !token.accepts(JoinRole::Joiner, exporter, &request.proof) {
-            return Err(JoinRefusal::BadToken);
-        }
-        if Clock::unix() > request.token.expires {
-            return Err(JoinRefusal::Expired);
-        }
+        let token = members.access.borrow().check_join(request, exporter, Clock::unix())?;
         if request.node == members.id || members.is_alive(&request.node) {
             return Err(JoinRefusal::Twin);
         }
@@ -110,7 +87,7 @@ impl Admissions {
         })?;
         let _ = tokio::time::timeout(SHARE_WITHIN, self.tables.share_with_all()).await;
         // A rotation may have come meanwhile, and an old token must not bring its keys.
-        let secrets = members.standing.borrow().secrets.clone();
+        let secrets = members.access.borrow().secrets.clone();
         let seed = secrets
             .seed
             .filter(|_| secrets.key == token.fields.issuer)

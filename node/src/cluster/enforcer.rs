@@ -2,7 +2,6 @@
 
 use crate::actors::dispatch::Dispatcher;
 use crate::actors::messages::{FrontendMessage, GossipCall};
-use crate::cluster::members::Standing;
 use crate::cluster::peers::Peers;
 use crate::events::{Event, Events};
 use crate::jobs::Jobs;
@@ -12,7 +11,7 @@ use protocol::access::{Digest, Order};
 use protocol::id::NodeId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tables::{Keyring, Tables};
+use tables::{AccessView, Keyring, Tables};
 
 /// Why `me` cannot run any more.
 pub(crate) fn removal_error(me: NodeId, by: NodeId) -> CliError {
@@ -66,7 +65,7 @@ impl Enforcer {
             self.set_keys(keyring, keys.into_iter(), false);
             tenants.then(|| self.set_tenants(keyring));
         }
-        self.set_standing(Standing::of(tables));
+        self.set_view(AccessView::of(tables));
     }
 
     pub(crate) fn removed(&self, by: NodeId) {
@@ -93,9 +92,9 @@ impl Enforcer {
         self.dispatcher.to_frontend(FrontendMessage::Refresh(None));
     }
 
-    fn set_standing(&self, standing: Standing) {
-        let (Peers { members, transfer }, trust) = (&self.peers, standing.trust.clone());
-        let before = members.standing.send_replace(standing);
+    fn set_view(&self, access: AccessView) {
+        let (Peers { members, transfer }, trust) = (&self.peers, access.trust.clone());
+        let before = members.access.send_replace(access);
         if before.trust != trust {
             members.roster.expel(&trust.gone);
             trust.gone.difference(&before.trust.gone).for_each(|node| transfer.disconnect(node));

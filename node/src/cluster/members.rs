@@ -6,17 +6,15 @@ use crate::data_dir::DataDir;
 use crate::database::{database_error, get};
 use common::CliError;
 use parking_lot::{Mutex, RwLock};
-use protocol::access::Secrets;
 use protocol::event::{Contact, MemberState, MemberView};
 use protocol::hash::{ClientSalt, HASH_VERSION, RoutingKey, RoutingNamespace, tenant_salt};
 use protocol::id::{Incarnation, NodeId, TenantId};
 use protocol::sign::Keypair;
 use protocol::time::Time;
-use protocol::trust::Trust;
 use protocol::wire::handshake::{Hello, VERSION, VERSION_MIN};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU16};
-use tables::Tables;
+use tables::AccessView;
 use tokio::sync::{SetOnce, watch};
 use zeroize::Zeroizing;
 
@@ -29,47 +27,6 @@ pub(crate) struct Reach {
     pub(crate) warnings: Vec<String>,
 }
 
-/// What the tables say of members.
-pub(crate) struct Standing {
-    pub(crate) trust: Trust,
-    /// The members that entries name, and whether each is an issuer.
-    pub(crate) listed: BTreeMap<NodeId, bool>,
-    /// Those of `trust.gone` that left by themselves.
-    pub(crate) left: BTreeSet<NodeId>,
-    /// The keys that this node holds, and whether it lacks some that it may have.
-    pub(crate) secrets: Secrets,
-    pub(crate) lacks_secrets: bool,
-    pub(crate) warnings: Vec<String>,
-}
-
-impl Standing {
-    pub(crate) fn of(tables: &Tables) -> Self {
-        let access = tables.access();
-        let rotation = "a removed member may hold the issuing key; run `dynamo-node rotate`";
-        let late = access.late_removals().map(|(node, by)| {
-            let (node, by) = (node.short(), by.short());
-            format!(
-                "the former member {by} has removed {node}, which counts only on nodes that heard of it first; if \
-                 that was right, run `dynamo-node nodes remove {node}`"
-            )
-        });
-        let lacks_secrets = tables.pull().wants.is_some();
-        let secrets = "this node lacks the keys of the last rotation; if that lasts, start an issuer that has them, or \
-                       run `dynamo-node rotate`";
-        let warnings = [(access.needs_rotation(), rotation), (lacks_secrets, secrets)];
-        let warnings =
-            warnings.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.into());
-        Self {
-            trust: access.trust(),
-            listed: access.members().collect(),
-            left: access.gone().iter().filter(|(node, by)| node == by).map(|(it, _)| *it).collect(),
-            secrets: tables.secrets().clone(),
-            lacks_secrets,
-            warnings: warnings.chain(late).collect(),
-        }
-    }
-}
-
 pub(crate) struct Members {
     pub(crate) id: NodeId,
     pub(crate) incarnation: Incarnation,
@@ -78,7 +35,7 @@ pub(crate) struct Members {
     pub(crate) contact: Contact,
     pub(crate) membership: RwLock<Membership>,
     pub(crate) roster: Roster,
-    pub(crate) standing: watch::Sender<Standing>,
+    pub(crate) access: watch::Sender<AccessView>,
     /// Set when this run has asked the others what it has missed. No member is let in before.
     pub(crate) caught_up: SetOnce<()>,
     /// This node leaves for good when it stops.
@@ -99,7 +56,7 @@ impl Members {
     pub(crate) fn load(
         dir: &DataDir,
         membership: Membership,
-        standing: Standing,
+        access: AccessView,
     ) -> Result<Self, CliError> {
         let roster = Roster::default();
         for key in dir.records.keys("member").map_err(database_error)? {
@@ -108,7 +65,7 @@ impl Members {
                 roster.locate(&known.cert.node, &known.contact);
             }
         }
-        roster.expel(&standing.trust.gone);
+        roster.expel(&access.trust.gone);
         roster.admit(membership.cert.clone());
         roster.locate(&dir.node(), &dir.contact());
         Ok(Self {
@@ -118,7 +75,7 @@ impl Members {
             contact: dir.contact(),
             membership: RwLock::new(membership),
             roster,
-            standing: watch::Sender::new(standing),
+            access: watch::Sender::new(access),
             caught_up: SetOnce::new(),
             leaves: AtomicBool::new(false),
             views: RwLock::default(),
@@ -151,7 +108,7 @@ impl Members {
 
     /// Whether the tables let a node be a member.
     pub(crate) fn allows(&self, node: &NodeId) -> bool {
-        self.standing.borrow().trust.allows(node)
+        self.access.borrow().trust.allows(node)
     }
 
     /// Whether a node may be connected now.
@@ -163,19 +120,16 @@ impl Members {
 
     /// Whether the blocks that a node has signed are taken.
     pub(crate) fn is_producer(&self, node: &NodeId) -> bool {
-        self.is_member(node) || self.standing.borrow().left.contains(node)
+        self.is_member(node) || self.access.borrow().left.contains(node)
     }
 
     /// All members and whether each is an issuer. One stays until it leaves or is removed, however long it is down.
     pub(crate) fn issuers(&self) -> BTreeMap<NodeId, bool> {
-        let (mut known, now, standing) = (self.roster.all(), Clock::unix(), self.standing.borrow());
+        let (mut known, now, access) = (self.roster.all(), Clock::unix(), self.access.borrow());
         // A member of an older release withdraws its addresses when it leaves.
         known.retain(|it| now <= it.cert.expires || !it.contact.cluster.is_empty());
         let known = known.iter().map(|it| (it.cert.node, it.cert.is_issuer()));
-        known
-            .chain(standing.listed.clone())
-            .filter(|(node, _)| standing.trust.allows(node))
-            .collect()
+        known.chain(access.listed.clone()).filter(|(node, _)| access.trust.allows(node)).collect()
     }
 
     /// All other members, also those that are down.
@@ -185,8 +139,7 @@ impl Members {
 
     /// The issuing key, if this node holds the current one.
     pub(crate) fn issuing(&self) -> Option<Keypair> {
-        let standing = self.standing.borrow();
-        standing.secrets.seed.as_ref().filter(|_| !standing.lacks_secrets).map(Keypair::from_seed)
+        self.access.borrow().issuing()
     }
 
     /// This node, then the others.

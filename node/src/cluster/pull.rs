@@ -40,7 +40,7 @@ impl Puller {
             transfer::rejoin(address, &members.keypair, &hello, &pull, ANSWER_WITHIN).await?;
         let node = theirs.cert.node;
         let is_known = members.roster.get(&node).is_some()
-            || members.standing.borrow().trust.accepts(&theirs.cert);
+            || members.access.borrow().trust.accepts(&theirs.cert);
         // All members that this node knows may have been replaced, under keys that it has yet to learn.
         pulled
             .take_if(|_| node == members.id || !(is_known || self.named.lock().contains(&address)));
@@ -81,7 +81,7 @@ impl Puller {
             answers.iter().flatten().map(|(address, node, _)| (*address, *node)).collect();
         let answers = answers.into_iter().flatten().map(|(_, node, it)| (node, it)).collect();
         let news = self.tables.pulled(answers).await;
-        let is_gone = |node| self.tables.members.standing.borrow().trust.gone.contains(&node);
+        let is_gone = |node| self.tables.members.access.borrow().trust.gone.contains(&node);
         addresses.extend(sources.into_iter().filter(|(_, node)| !is_gone(*node)).map(|(it, _)| it));
         news
     }
@@ -107,12 +107,12 @@ impl Puller {
     /// Gets the keys of each rotation, from one member after another.
     pub(crate) async fn keep_secrets(self: Arc<Self>) {
         let members = &self.tables.members;
-        let (mut standing, mut pause) = (members.standing.subscribe(), RETRY_FIRST);
-        while standing.wait_for(|it| it.lacks_secrets).await.is_ok() {
+        let (mut access, mut pause) = (members.access.subscribe(), RETRY_FIRST);
+        while access.wait_for(|it| it.lacks_secrets).await.is_ok() {
             let mut others = members.issuers().into_iter().collect::<Vec<_>>();
             others.retain(|(node, _)| *node != members.id && members.is_alive(node));
             others.sort_by_key(|(_, is_issuer)| !is_issuer);
-            let lacks = || members.standing.borrow().lacks_secrets;
+            let lacks = || members.access.borrow().lacks_secrets;
             for (node, _) in others {
                 if lacks() {
                     self.pull_from(members.roster.addresses(&node)).await;

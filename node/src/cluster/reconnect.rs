@@ -204,7 +204,7 @@ impl Search {
                 "the certificate of {which} node has expired; join it again with a new token"
             ));
         }
-        if is_older && self.members.standing.borrow().trust.version_min > VERSION_6 {
+        if is_older && self.members.access.borrow().trust.version_min > VERSION_6 {
             return Some(
                 "it runs an older release, which cannot enforce what was revoked; upgrade it"
                     .into(),
@@ -232,7 +232,7 @@ impl Search {
         if self.puller.tables.pulled(answer).await {
             self.puller.pull_from(vec![address]).await;
         }
-        let is_member = self.members.standing.borrow().trust.accepts(&theirs.cert);
+        let is_member = self.members.access.borrow().trust.accepts(&theirs.cert);
         is_member
             .then_some((theirs, is_older))
             .ok_or(JoinError::FakeMember { addr: address, what: "its certificate" })

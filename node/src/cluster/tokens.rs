@@ -25,9 +25,9 @@ pub(crate) async fn issue(
     uses: u32,
     issuer: bool,
 ) -> Result<JoinToken, Refusal> {
-    let (members, mut standing) = (&tables.members, tables.members.standing.subscribe());
+    let (members, mut access) = (&tables.members, tables.members.access.subscribe());
     let _ = tokio::time::timeout(KEY_WITHIN, async {
-        drop(standing.wait_for(|it| !it.lacks_secrets).await);
+        drop(access.wait_for(|it| !it.lacks_secrets).await);
     })
     .await;
     let issuing = members.issuing().ok_or_else(|| {

@@ -86,7 +86,7 @@ impl Watch {
     /// A member that has left stays in `status` for this run; one that was removed does not.
     fn forget(&self, member: &NodeId) {
         let is_removed =
-            !self.members.allows(member) && !self.members.standing.borrow().left.contains(member);
+            !self.members.allows(member) && !self.members.access.borrow().left.contains(member);
         if is_removed && self.members.views.write().remove(member).is_some() {
             self.catalog.relist(&self.members.views.read());
         }

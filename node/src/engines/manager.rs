@@ -178,7 +178,7 @@ impl Manager {
         // Blocks from before the start may have been purged meanwhile.
         let has_bucket = !self.reporter.config.load().bucket.url.is_empty();
         if has_bucket || self.reporter.block_manager.blocks().await[2] > 0 {
-            self.tables.catch_up().await;
+            self.tables.catch_up_on_purges().await;
         }
         Ok(Some(started))
     }

@@ -181,7 +181,7 @@ impl Attempt {
             (requests.clone(), requests.local.members.roster.addresses(&target));
         Self::Connecting(Box::pin(async move {
             // It may have missed a purge. One that cannot be told stays pending, and serves.
-            let _ = requests.tables.share(target).await;
+            let _ = requests.tables.share_purges(target).await;
             let answers = requests.transfer.serve(target, &addresses, request).await;
             let log = |error: &_| tracing::info!(peer = %target.short(), %error, "could not forward a request");
             answers.inspect_err(log).ok()

@@ -5,10 +5,9 @@ use crate::actors::gossip;
 use crate::actors::transfer_agent::host::Host;
 use crate::bind;
 use crate::blocks::bucket::Bucket;
-use crate::blocks::purge_log::PurgeLog;
 use crate::clock::Clock;
 use crate::cluster::enforcer::removal_error;
-use crate::cluster::members::{Members, Standing};
+use crate::cluster::members::Members;
 use crate::cluster::membership::Membership;
 use crate::cluster::network;
 use crate::cluster::peers::Peers;
@@ -17,6 +16,7 @@ use crate::data_dir::DataDir;
 use crate::events::Events;
 use crate::http::Listeners;
 use crate::jobs::Jobs;
+use crate::table_store::TableStore;
 use common::CliError;
 use protocol::wire::handshake::VERSION;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) struct Base {
     pub(super) jobs: Jobs,
     pub(super) events: Events,
     pub(super) peers: Peers,
-    pub(super) purge_log: Arc<PurgeLog>,
+    pub(super) table_store: Arc<TableStore>,
     pub(super) tables: tables::Tables,
     pub(super) bucket: Option<Arc<Bucket>>,
     pub(super) python: Option<Arc<policy::Policy>>,
@@ -42,7 +42,7 @@ impl Base {
     pub(super) async fn open(dir: &DataDir, membership: Membership) -> Result<Self, CliError> {
         let (config, clock, jobs, events) =
             (&dir.config, Clock::start(), Jobs::default(), Events::new());
-        let (purge_log, stored) = PurgeLog::load(dir.records.clone())?;
+        let (table_store, stored) = TableStore::load(dir.records.clone())?;
         let me = tables::Config {
             keypair: dir.keypair.clone(),
             incarnation: dir.incarnation,
@@ -50,15 +50,15 @@ impl Base {
             cert: membership.cert.clone(),
             secrets: membership.secrets(),
         };
-        let (purge_log, tables) = (Arc::new(purge_log), tables::Tables::new(me, stored));
+        let (table_store, tables) = (Arc::new(table_store), tables::Tables::new(me, stored));
         if let Some(by) = tables.access().gone().get(&dir.node()) {
             return Err(removal_error(dir.node(), *by));
         }
-        let members = Arc::new(Members::load(dir, membership, Standing::of(&tables))?);
+        let members = Arc::new(Members::load(dir, membership, tables::AccessView::of(&tables))?);
         let bucket = Bucket::open(
             &config.bucket,
             members.clone(),
-            purge_log.clone(),
+            table_store.clone(),
             dir.records.clone(),
             events.clone(),
         )?;
@@ -68,8 +68,8 @@ impl Base {
         let transfer = bind_transfer(config, &members, host.clone())?;
         let (commands, orders) = mpsc::channel(network::COMMANDS_MAX);
         let (heard, received) = mpsc::channel(gossip::MAIL_MAX);
-        let (standing, listen) = (members.standing.subscribe(), config.cluster.listen);
-        let swarm_key = Arc::new(move || standing.borrow().secrets.swarm_key);
+        let (access, listen) = (members.access.subscribe(), config.cluster.listen);
+        let swarm_key = Arc::new(move || access.borrow().secrets.swarm_key);
         jobs.run(
             "network",
             network::start(&dir.keypair, swarm_key, listen, &config.node.site, orders, heard)?,
@@ -82,7 +82,7 @@ impl Base {
             jobs,
             events,
             peers,
-            purge_log,
+            table_store,
             tables,
             bucket,
             python,
@@ -117,7 +117,7 @@ fn bind_transfer(
         udp: config.transfer.udp,
         keypair: members.keypair.clone(),
         hello: members.hello(),
-        trust: members.standing.borrow().trust.clone(),
+        trust: members.access.borrow().trust.clone(),
         // A peer that died takes its requests' engine time no longer than gossip takes to notice.
         limits: transfer::Limits {
             idle: Duration::from_secs(5),

@@ -76,7 +76,7 @@ pub(super) async fn compose(
         jobs,
         events,
         peers,
-        purge_log,
+        table_store,
         tables,
         bucket,
         python,
@@ -127,7 +127,7 @@ pub(super) async fn compose(
     let state =
         records::State::new(Driver::new(machines.records, clock), writer, dispatcher.clone());
     let records = supervisor.spawn("records actor", Records, state).await?;
-    let purges = Arc::new(Purges::new(purge_log, block_manager.clone(), events.clone()));
+    let purges = Arc::new(Purges::new(table_store, block_manager.clone(), events.clone()));
     let transfer = Arc::downgrade(&peers.transfer);
     purges
         .keepers

@@ -139,7 +139,7 @@ async fn stop(node: Composed) -> Result<(), CliError> {
     }
     transfer.close().await;
     if local.block_manager.flush().await {
-        node.view.purges.note_applied(node.view.purges.log.count()).await;
+        node.view.purges.note_applied(node.view.purges.log.purge_count()).await;
     }
     node.removals.report().await;
     events.publish(Event::Stop);

@@ -39,6 +39,11 @@ pub enum Refusal {
     Itself,
     #[error("that node was removed or has left")]
     Gone,
+    #[error(
+        "this node is the last issuer, and without one the members' certificates expire within a week; first join a \
+         node with a token of `dynamo-node token --issuer`, or remove the other members"
+    )]
+    LastIssuer,
     #[error("the token was revoked")]
     Revoked,
     #[error("the token is used up")]
@@ -91,6 +96,12 @@ impl Command {
         };
         Ok(proof.into_iter().chain([order]).collect())
     }
+}
+
+/// Asked before the drain that ends in [`Command::Leave`]. `members` says of each whether it is an issuer.
+pub fn check_leave(me: &NodeId, mut members: BTreeMap<NodeId, bool>) -> Result<(), Refusal> {
+    let is_last = members.remove(me) == Some(true) && !members.values().any(|it| *it);
+    if is_last && !members.is_empty() { Err(Refusal::LastIssuer) } else { Ok(()) }
 }
 
 fn check_admission(

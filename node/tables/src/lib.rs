@@ -16,10 +16,12 @@ mod purge_log;
 mod replica;
 #[cfg(test)]
 mod tests;
+mod view;
 
 pub use access::Access;
-pub use commands::{Command, Refusal};
+pub use commands::{Command, Refusal, check_leave};
 pub use keyring::Keyring;
 pub use machine::{Config, Tables};
 pub use messages::{Batch, In, Member, Out};
 pub use purge_log::PurgeLog;
+pub use view::AccessView;

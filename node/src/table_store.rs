@@ -12,7 +12,7 @@ use tables::Batch;
 use tiers::Records;
 use tiers::nvme::NvmeTier;
 
-pub(crate) struct PurgeLog {
+pub(crate) struct TableStore {
     records: Arc<Records>,
     entries: AtomicU64,
     purges: Mutex<tables::PurgeLog>,
@@ -27,7 +27,7 @@ fn numbered<T: DeserializeOwned>(records: &Records, kind: &str) -> Result<Vec<T>
     (0u64..).map_while(|at| get(records, kind, &at.to_be_bytes()).transpose()).collect()
 }
 
-impl PurgeLog {
+impl TableStore {
     /// Also returns all that is stored.
     pub(crate) fn load(records: Arc<Records>) -> Result<(Self, Batch), CliError> {
         let stored = Batch {
@@ -45,7 +45,7 @@ impl PurgeLog {
         self.purges.lock()
     }
 
-    pub(crate) fn count(&self) -> u64 {
+    pub(crate) fn purge_count(&self) -> u64 {
         self.purges().count()
     }
 
@@ -53,7 +53,7 @@ impl PurgeLog {
     pub(crate) fn append(&self, batch: &Batch) -> Result<(), CliError> {
         let is_new = |it: &&Tombstone| !self.purges().contains(it.id);
         let new: Vec<_> = batch.tombstones.iter().filter(is_new).cloned().collect();
-        let tombstones = (self.count()..)
+        let tombstones = (self.purge_count()..)
             .zip(&new)
             .map(|(at, it)| ("tombstone", at.to_be_bytes().to_vec(), encode(it)));
         let entries = (self.entries.load(Ordering::Relaxed)..).zip(&batch.entries);
