@@ -19,6 +19,10 @@ const REPEATED_BY_AGENTS: f64 = 0.5;
 /// Weight of a new prompt in that share. It is low, because a team of agents begins with dozens of first turns.
 const REPEATED_WEIGHT: f64 = 0.02;
 
+/// Hinted answers that a class remembers. One whose hint was off by so many times more than the median does not count.
+const HINTS: usize = 9;
+const OUTLIER: f64 = 16.0;
+
 /// A map that forgets.
 struct Recent<T> {
     known: BTreeMap<PrefixHash, T>,
@@ -51,12 +55,12 @@ struct Earlier {
 }
 
 /// The answers to prompts that begin alike, which are those of one kind of agent.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct Class {
     /// Mean tokens.
     length: Option<f64>,
-    /// Mean tokens of those that had a hint, and of these hints.
-    hinted: Option<(f64, f64)>,
+    /// The tokens and the hints of the last that had one.
+    hinted: VecDeque<(f64, f64)>,
 }
 
 fn smoothed(mean: Option<f64>, value: f64, weight: f64) -> f64 {
@@ -66,13 +70,22 @@ fn smoothed(mean: Option<f64>, value: f64, weight: f64) -> f64 {
 impl Class {
     fn answered(&mut self, tokens: f64, hint: Option<u32>) {
         self.length = Some(smoothed(self.length, tokens, CLASS_WEIGHT));
-        if let Some(hint) = hint {
-            let (length, hints) = self.hinted.unzip();
-            self.hinted = Some((
-                smoothed(length, tokens, CLASS_WEIGHT),
-                smoothed(hints, hint.max(1).into(), CLASS_WEIGHT),
-            ));
-        }
+        self.hinted.extend(hint.map(|hint| (tokens, hint.max(1).into())));
+        self.hinted.drain(..self.hinted.len().saturating_sub(HINTS));
+    }
+
+    /// Tokens for each hinted one.
+    fn hint_factor(&self) -> f64 {
+        let mut factors: Vec<f64> =
+            self.hinted.iter().map(|(tokens, hint)| tokens / hint).collect();
+        // Of two in the middle, the one that is nearer to a right hint.
+        factors.extend(factors.len().is_multiple_of(2).then_some(1.0));
+        factors.sort_by(f64::total_cmp);
+        let median = factors.get(factors.len() / 2).copied().unwrap_or(1.0);
+        let usual = median / OUTLIER..=median * OUTLIER;
+        let counted = self.hinted.iter().filter(|(tokens, hint)| usual.contains(&(tokens / hint)));
+        let (tokens, hints) = counted.fold((0.0, 0.0), |sums, it| (sums.0 + it.0, sums.1 + it.1));
+        if hints > 0.0 { tokens / hints } else { 1.0 }
     }
 }
 
@@ -129,7 +142,7 @@ impl Conversations {
             (own, class) => own.or(class),
         };
         // A client whose hints are off by a factor is corrected by it.
-        let factor = class.and_then(|it| it.hinted).map_or(1.0, |(length, hints)| length / hints);
+        let factor = class.map_or(1.0, Class::hint_factor);
         let hinted = query.osl.map(|osl| f64::from(osl) * factor);
         let output =
             hinted.or(learned).unwrap_or(assumed.into()).min(query.max_tokens.into()).max(1.0);
@@ -159,7 +172,7 @@ impl Conversations {
         self.all.answered(tokens, None);
         self.new_share = smoothed(Some(self.new_share), 1.0 - turn.repeated, REPEATED_WEIGHT);
         let Some((first, last)) = turn.names else { return };
-        let mut class = self.classes.known.get(&first).copied().unwrap_or_default();
+        let mut class = self.classes.known.get(&first).cloned().unwrap_or_default();
         class.answered(tokens, turn.hint);
         self.classes.insert(first, class);
         if let Some(prompt) = self.prompts.known.get_mut(&last) {

@@ -92,7 +92,9 @@ pub(crate) async fn send(
     let message = value["error"]["message"].as_str();
     let admin = path.starts_with("/admin");
     let help = match status.as_u16() {
-        400 if admin => "nothing has changed; --help after the command lists its options",
+        400 if admin && !path.ends_with("explain") => {
+            "nothing has changed; --help after the command lists its options"
+        }
         400 => "correct the request",
         413 => "shorten the request, or raise the limit of the node or of the proxy before it",
         401 if !admin => "give a valid API key with --api-key-file",

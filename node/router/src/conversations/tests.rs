@@ -39,6 +39,18 @@ fn a_hint_counts_until_its_class_has_shown_it_wrong() {
 }
 
 #[test]
+fn one_absurd_hint_spoils_no_others() {
+    for (absurd, before) in [1, 1_000_000_000].into_iter().flat_map(|it| [(it, 0), (it, 3)]) {
+        let mut all = Conversations::default();
+        let mut ask = |hint| turn(&mut all, &prompt(1, 640, 1_000), Some(hint), 650).output;
+        (0..before).for_each(|_| _ = ask(650));
+        ask(absurd);
+        let later = [650; 12].map(ask);
+        assert_eq!(later[usize::from(before == 0)..], [650; 12][usize::from(before == 0)..]);
+    }
+}
+
+#[test]
 fn later_turns_count_only_where_conversations_go_on() {
     let mut all = Conversations::default();
     let mut ask = |id, tokens| turn(&mut all, &prompt(id, 640, tokens), None, 100).continuing;
