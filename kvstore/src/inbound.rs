@@ -176,6 +176,23 @@ impl Store {
         Some(slot)
     }
 
+    /// Gives a block that the operation `ended` did not bring to another one. `None` if it is no longer expected.
+    pub(crate) fn redirect(
+        &mut self,
+        key: &BlockKey,
+        ended: OpId,
+        op: OpId,
+        from: Source,
+    ) -> Option<SlotRef> {
+        let entry = self.inbound.blocks.get_mut(key).filter(|entry| entry.arrival.op == ended)?;
+        (entry.arrival.op, entry.arrival.from) = (op, from);
+        for (waiter, _) in entry.waiters.iter().filter(|_| from != Source::Nvme) {
+            let lease = self.leases.get_mut(waiter).filter(|lease| !lease.fetches.contains(&op));
+            lease.into_iter().for_each(|lease| lease.fetches.push(op));
+        }
+        Some(entry.slot)
+    }
+
     /// Lets a sequence wait for a block on its way, or imports it when it is here already. `None`
     /// when the block is not on its way.
     pub(crate) fn join(

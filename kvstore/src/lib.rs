@@ -18,6 +18,7 @@ mod checkpoints;
 mod config;
 mod disk;
 mod durable;
+mod fallback;
 mod flight;
 mod gaps;
 mod guest;

@@ -1,10 +1,11 @@
 //! A request's start: what of its prompt is here, what is brought up or fetched, and its slots.
 
 use crate::checkpoints::Position;
+use crate::fallback::Fallbacks;
 use crate::inbound::{Arrival, Cause, Source as From};
 use crate::lease::{Fill, Lease, LeasedBlock};
 use crate::messages::{Out, Prepare};
-use crate::ops::{Fetch, Wanted};
+use crate::ops::Wanted;
 use crate::retain::Wishes;
 use crate::store::{EngineState, Store};
 use protocol::block::{BlockKey, SlotId, SlotRef};
@@ -65,6 +66,7 @@ struct Draft {
     source: usize,
     op: FetchOp,
     wanted: Vec<Wanted>,
+    fallbacks: Fallbacks,
 }
 
 /// The fetches and reads of one request.
@@ -380,6 +382,7 @@ impl Store {
         let state = self.engines.get(&prepare.engine)?;
         let block_bytes = state.spec.storage.block_bytes;
         let Position { key, parent, block, tokens, claimed } = position.clone();
+        let end = block.saturating_add(1).saturating_mul(state.block_tokens());
         let source = self.source_of(prepare, state, block as usize)?;
         let full = |d: &Draft| d.source != source || d.wanted.len() >= BLOCKS_MAX;
         if fetching.draft.as_ref().is_none_or(full) {
@@ -388,7 +391,11 @@ impl Store {
             let deadline = now + (*deadline).min(self.limits.fetch);
             let (op, blocks) = (self.ops.next(), Vec::new());
             let op = FetchOp { op, from: *node, blocks, block_bytes, deadline };
-            fetching.draft = Some(Draft { source, op, wanted: Vec::new() });
+            let later = prepare.sources.iter().skip(source + 1);
+            let others = later.filter(|it| it.node != *node && it.node != self.keypair.node());
+            let sources = prepare.sources.get(source).into_iter().chain(others).cloned().collect();
+            let fallbacks = Fallbacks::new(sources, block_bytes, deadline);
+            fetching.draft = Some(Draft { source, op, wanted: Vec::new(), fallbacks });
         }
         let draft = fetching.draft.as_mut()?;
         let stamp = wishes.stamp(claimed.start, claimed.end, now, &self.limits);
@@ -396,7 +403,7 @@ impl Store {
         let arrival = Arrival { key, parent, tokens, cause: *cause, from, deadline, stamp, op };
         let slot = self.expect(arrival, out)?;
         draft.op.blocks.push((key, slot));
-        draft.wanted.push(Wanted { key, to: slot.slot, decided: false });
+        draft.wanted.push(Wanted { key, to: slot.slot, end, decided: false, failed: false });
         Some(())
     }
 
@@ -417,39 +424,45 @@ impl Store {
 
     fn send_draft(&mut self, fetching: &mut Fetching) {
         let draft = fetching.draft.take();
-        let Some(Draft { op, wanted, .. }) = draft.filter(|draft| !draft.wanted.is_empty()) else {
+        let Some(Draft { op, wanted, fallbacks, .. }) =
+            draft.filter(|draft| !draft.wanted.is_empty())
+        else {
             return;
         };
-        self.counters.fetch_asked += wanted.len() as u64;
-        self.ops.fetch(op.op, Fetch { blocks: wanted, cancelled: false });
+        self.begin_fetch(op.op, wanted, fallbacks);
         fetching.ops.push(op);
     }
 
-    /// One block of a fetch is decided.
+    /// One block of a fetch has come or has failed.
     pub(crate) fn fetched(&mut self, id: OpId, index: usize, result: Fetched, out: &mut Vec<Out>) {
-        let wanted = self.ops.fetching(id).and_then(|fetch| fetch.blocks.get_mut(index));
-        let Some(wanted) = wanted.filter(|wanted| !wanted.decided) else {
+        let wanted = self.ops.fetching(id).and_then(|fetch| fetch.blocks.get(index));
+        let Some(&Wanted { key, to, decided: false, failed: false, .. }) = wanted else {
             self.counters.stale += 1;
             return;
         };
-        wanted.decided = true;
-        let (key, slot) = (wanted.key, wanted.to);
-        self.dram.unhold(slot);
-        match result {
-            Fetched::Verified(signed, claims) if signed.key == key => {
-                self.counters.fetch_verified += 1;
-                // Nothing comes of a block whose legal end has come.
-                if let Some(theirs) = crate::durable::from_disk(&claims, self.now, &self.limits) {
-                    self.inbound
-                        .stamp(&key)
-                        .into_iter()
-                        .for_each(|stamp| stamp.merge(theirs.clone()));
-                    return self.arrived(&key, id, signed, out);
-                }
-            }
-            Fetched::Verified(..) | Fetched::Corrupt => self.counters.fetch_corrupt += 1,
-            Fetched::Absent => self.counters.fetch_absent += 1,
-            Fetched::Failed => self.counters.fetch_failed += 1,
+        let counter = match &result {
+            Fetched::Verified(signed, _) if signed.key == key => &mut self.counters.fetch_verified,
+            Fetched::Verified(..) | Fetched::Corrupt => &mut self.counters.fetch_corrupt,
+            Fetched::Absent => &mut self.counters.fetch_absent,
+            Fetched::Failed => &mut self.counters.fetch_failed,
+        };
+        *counter += 1;
+        let verified = match result {
+            Fetched::Verified(signed, claims) if signed.key == key => Some((signed, claims)),
+            _ if self.keep_for_fallback(id, index) => return,
+            _ => None,
+        };
+        if let Some(fetch) = self.ops.fetching(id) {
+            fetch.fallbacks.progressed(self.now);
+            fetch.blocks.get_mut(index).into_iter().for_each(|wanted| wanted.decided = true);
+        }
+        self.dram.unhold(to);
+        // Nothing comes of a block whose legal end has come.
+        if let Some((signed, claims)) = verified
+            && let Some(theirs) = crate::durable::from_disk(&claims, self.now, &self.limits)
+        {
+            self.inbound.stamp(&key).into_iter().for_each(|stamp| stamp.merge(theirs.clone()));
+            return self.arrived(&key, id, signed, out);
         }
         self.not_arrived(&key, id, out);
     }
@@ -458,13 +471,15 @@ impl Store {
     pub(crate) fn fetch_ended(&mut self, id: OpId, out: &mut Vec<Out>) {
         let blocks = self.ops.fetching(id).map_or(0, |fetch| fetch.blocks.len());
         for index in 0..blocks {
-            let fetch = self.ops.fetching(id);
-            if fetch.and_then(|f| f.blocks.get(index)).is_some_and(|wanted| !wanted.decided) {
+            let wanted = self.ops.fetching(id).and_then(|fetch| fetch.blocks.get(index));
+            if wanted.is_some_and(|wanted| !wanted.decided && !wanted.failed) {
                 self.fetched(id, index, Fetched::Failed, out);
             }
         }
-        let ended = self.ops.end_fetch(id);
-        self.counters.stale += u64::from(ended.is_none());
+        match self.ops.end_fetch(id) {
+            Some(fetch) => self.fall_back(id, fetch, out),
+            None => self.counters.stale += 1,
+        }
     }
 }
 

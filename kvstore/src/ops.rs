@@ -1,5 +1,6 @@
 //! Operations under way: what each holds until it is answered.
 
+use crate::fallback::Fallbacks;
 use protocol::block::{BlockKey, SignedDigest, SlotId};
 use protocol::id::EngineId;
 use protocol::op::{LeaseId, OpId};
@@ -32,6 +33,7 @@ pub(crate) struct Export {
 pub(crate) struct Fetch {
     pub(crate) blocks: Vec<Wanted>,
     pub(crate) cancelled: bool,
+    pub(crate) fallbacks: Fallbacks,
 }
 
 /// One block of a fetch.
@@ -39,7 +41,11 @@ pub(crate) struct Fetch {
 pub(crate) struct Wanted {
     pub(crate) key: BlockKey,
     pub(crate) to: SlotId,
+    /// Where it ends in its prompt.
+    pub(crate) end: u32,
     pub(crate) decided: bool,
+    /// It has not come, and goes to a fallback when the fetch has ended.
+    pub(crate) failed: bool,
 }
 
 /// All operations under way.
@@ -47,7 +53,7 @@ pub(crate) struct Wanted {
 pub(crate) struct Ops {
     imports: BTreeMap<OpId, Import>,
     exports: BTreeMap<OpId, Export>,
-    fetches: BTreeMap<OpId, Fetch>,
+    pub(crate) fetches: BTreeMap<OpId, Fetch>,
     last: u64,
 }
 

@@ -136,6 +136,16 @@ impl Pool {
         Some(slot)
     }
 
+    /// The next free slots without memory, at most `most`, until `wanted` slots have some.
+    pub(crate) fn populate(&mut self, wanted: u32, most: usize) -> Vec<SlotId> {
+        let missing =
+            (wanted.min(self.limit) as usize).saturating_sub(self.slots.len() - self.untouched);
+        let next = self.free.iter().take(self.untouched).rev().take(missing.min(most));
+        let slots: Vec<SlotId> = next.copied().collect();
+        self.untouched -= slots.len();
+        slots
+    }
+
     pub(crate) fn counts(&self) -> SlotCounts {
         let used = self.capacity() - self.counts.free;
         SlotCounts { free: self.limit.saturating_sub(used), ..self.counts }

@@ -3,6 +3,7 @@
 use crate::config::{Config, Retention};
 use crate::messages::Out;
 use crate::store::{EngineState, Store};
+use protocol::block::SlotId;
 use protocol::id::{EngineId, TenantId};
 use protocol::kv::Blocks;
 use protocol::time::{Span, Time};
@@ -10,6 +11,10 @@ use protocol::time::{Span, Time};
 /// DRAM shrinks in steps, because the system takes about a second to free a few gigabytes.
 const SHRINK_BYTES: u64 = 32 << 20;
 const SHRINK_EVERY: Span = Span::millis(20);
+/// DRAM that is faulted in at one time.
+const POPULATE_BYTES: u64 = 256 << 20;
+/// A quarter of a tier of this size is faulted in before its first use. A smaller one costs nothing until then.
+const LARGE_BYTES: u64 = 4 << 30;
 
 impl Store {
     /// Takes over the engines, the size of DRAM and the rules of a checked configuration.
@@ -47,6 +52,18 @@ impl Store {
         for tier in engines.chain([&mut self.dram, &mut self.disk.tier]) {
             tier.configure(tier.limit(), rules);
         }
+    }
+
+    /// See [`crate::Stores::populate`].
+    pub(crate) fn populate(&mut self, all: bool) -> Vec<SlotId> {
+        let bytes = self.engines.values().next().map_or(1, |it| it.spec.storage.block_bytes).max(1);
+        let limit = self.dram.limit();
+        let least = match u64::from(limit).saturating_mul(bytes) {
+            _ if all => limit,
+            LARGE_BYTES.. => limit / 4,
+            _ => 0,
+        };
+        self.dram.populate(least, POPULATE_BYTES.div_ceil(bytes) as usize)
     }
 
     pub(crate) fn shrink(&mut self, now: Time, out: &mut Vec<Out>) {

@@ -132,6 +132,8 @@ pub struct Counters {
     pub fetch_failed: u64,
     /// Fetches cancelled because nobody waited any more.
     pub fetch_cancelled: u64,
+    /// Blocks that a fetch did not bring, and that were asked of another source or of NVMe.
+    pub fetch_fallbacks: u64,
     /// Blocks lent to peers.
     pub read_blocks: u64,
     /// Blocks that peers asked for and did not get.

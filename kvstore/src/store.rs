@@ -308,13 +308,19 @@ impl Machine for Store {
         self.prefetch_on(now, outbox);
         // Whoever was granted now may have brought a legal end that is over.
         self.expire(now, outbox);
+        self.end_stalled(now, outbox);
         self.shrink(now, outbox);
     }
 
     fn deadline(&self) -> Option<Time> {
         let engines = self.engines.values().filter_map(|state| state.tier.deadline());
         let tiers = engines.chain(self.dram.deadline()).chain(self.disk.tier.deadline());
-        let waits = self.flights.deadline().into_iter().chain(self.reads.deadline());
+        let waits = self
+            .flights
+            .deadline()
+            .into_iter()
+            .chain(self.reads.deadline())
+            .chain(self.stall_deadline());
         tiers.chain(waits).chain(self.prefetches.deadline()).chain(self.shrink_at).min()
     }
 }

@@ -5,7 +5,7 @@ use crate::messages::{In, Out};
 use crate::ops::Ops;
 use crate::stats::{Counters, Stats};
 use crate::store::Store;
-use protocol::block::{BlockKey, StorageId};
+use protocol::block::{BlockKey, SlotId, StorageId};
 use protocol::event::{BlockEvent, Holder};
 use protocol::id::EngineId;
 use protocol::kv::{Blocks, Done};
@@ -74,6 +74,13 @@ impl Stores {
             store.replace_disk(slots, purged, out);
         }
         self.announce_again(before, out);
+    }
+
+    /// The next DRAM slots whose pages are to be faulted in, because a first copy into them is slow. With `all`,
+    /// that goes on until every slot has memory.
+    pub fn populate(&mut self, all: bool) -> Option<(StorageId, Vec<SlotId>)> {
+        let mut next = self.open.iter_mut().map(|store| (store.storage, store.populate(all)));
+        next.find(|(_, slots)| !slots.is_empty())
     }
 
     /// The state of each store. Of closed ones only the counters are left.

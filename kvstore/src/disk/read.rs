@@ -4,7 +4,7 @@ use super::{Crossed, Reading};
 use crate::inbound::{Arrival, Cause, Source};
 use crate::messages::Out;
 use crate::store::Store;
-use protocol::block::BlockKey;
+use protocol::block::{BlockKey, SlotId, SlotRef};
 use protocol::disk::{DiskOp, DiskRead};
 use protocol::op::OpId;
 use protocol::time::Time;
@@ -33,11 +33,38 @@ impl Store {
             op,
         };
         let to = self.expect(arrival, out)?;
-        self.disk.tier.hold(from);
-        self.disk.reading.insert(op, Reading { key: *key, from, to: to.slot });
-        self.counters.nvme_reads += 1;
-        out.push(Out::Disk(DiskOp::Read { op, key: *key, from, to, deadline }));
+        self.begin_read(op, *key, (from, to), deadline, out);
         Some(())
+    }
+
+    /// Reads a block that the fetch `ended` did not bring, and takes over that one's hold on its DRAM slot.
+    pub(crate) fn load_instead(
+        &mut self,
+        key: &BlockKey,
+        ended: OpId,
+        deadline: Time,
+        out: &mut Vec<Out>,
+    ) -> Option<()> {
+        let from = self.disk.tier.find(key)?;
+        let (stored, op) = (self.disk.tier.copy(from)?, self.ops.next());
+        let to = self.redirect(key, ended, op, Source::Nvme)?;
+        self.inbound.stamp(key).into_iter().for_each(|stamp| stamp.merge(stored.stamp.clone()));
+        self.begin_read(op, *key, (from, to), deadline, out);
+        Some(())
+    }
+
+    fn begin_read(
+        &mut self,
+        op: OpId,
+        key: BlockKey,
+        (from, to): (SlotId, SlotRef),
+        deadline: Time,
+        out: &mut Vec<Out>,
+    ) {
+        self.disk.tier.hold(from);
+        self.disk.reading.insert(op, Reading { key, from, to: to.slot });
+        self.counters.nvme_reads += 1;
+        out.push(Out::Disk(DiskOp::Read { op, key, from, to, deadline }));
     }
 
     /// A read is answered.

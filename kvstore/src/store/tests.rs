@@ -5,6 +5,7 @@ use super::*;
 mod audit;
 mod disk;
 mod endings;
+mod fallbacks;
 mod flights;
 mod guests;
 mod leases;

@@ -34,6 +34,12 @@ impl Tier {
         self.pool.is_oversized()
     }
 
+    /// Up to `most` slots to fault in: as many are kept ready as are in use, and at least `least` have memory.
+    pub(crate) fn populate(&mut self, least: u32, most: usize) -> Vec<SlotId> {
+        let used = self.limit() - self.pool.counts().free;
+        self.pool.populate(used.saturating_mul(2).max(least), most)
+    }
+
     /// Frees up to `most` slots beyond the limit, in the order of eviction.
     pub(crate) fn shrink(&mut self, most: usize, out: &mut Vec<Out>) -> Vec<SlotId> {
         let mut slots = Vec::new();

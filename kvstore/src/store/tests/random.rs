@@ -64,6 +64,11 @@ impl Run {
                 let deadline = Span::millis(100);
                 ask.sources.push(Source { node, start, end, deadline });
             }
+            for other in 0..c % 3 {
+                let (node, end) =
+                    (protocol::id::NodeId([other; 32]), middle + u32::from(other) * 40);
+                ask.sources.push(Source { node, start: 0, end, deadline: Span::millis(100) });
+            }
         }
         let _ = self.world.try_prepare(&tokens, ask);
     }

@@ -57,3 +57,22 @@ fn a_stricter_maximum_age_drops_that_tenants_blocks_and_a_laxer_one_keeps_them()
         }
     }
 }
+
+#[test]
+fn the_slots_that_are_used_next_are_populated_and_freed_like_used_ones() {
+    let mut world = World::new(Setup { dram: 100, ..Setup::default() });
+    let populated = |world: &mut World, all| {
+        Vec::from_iter(world.store.populate(all).iter().map(|slot| slot.0))
+    };
+    assert!(populated(&mut world, false).is_empty());
+    world.serve(&prompt(1, 65), 1);
+    assert_eq!(
+        (populated(&mut world, false), populated(&mut world, false)),
+        (vec![4, 5, 6, 7], vec![])
+    );
+    assert_eq!(populated(&mut world, true), Vec::from_iter(8..100));
+    world.configure(|config| config.dram_slots = 10);
+    world.advance(Span::secs(1));
+    assert_eq!((discarded(&world), populated(&mut world, true)), (90, vec![]));
+    assert_eq!(world.run(Name::Dram, &prompt(1, 65)), 4);
+}

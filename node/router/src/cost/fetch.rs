@@ -9,6 +9,9 @@ use protocol::time::Span;
 
 /// Most holders considered as sources for one target: those with the longest runs.
 const MAX_PEERS: usize = 16;
+/// A stretch is striped over at most so many holders, each of which sends at least so many bytes.
+const STRIPES_MAX: usize = 4;
+const STRIPE_BYTES: f64 = 32e6;
 /// From a block's sealing until a waiting node has heard of it and asks: a batch of events, and a look.
 const HANDOFF_MS: f64 = 60.0;
 /// A handoff is waited for so many times its estimate, and so much longer.
@@ -152,13 +155,54 @@ impl Pricing<'_> {
         Source { node, start, end, deadline: Span::from_ms(allowed) }
     }
 
+    /// Divides a large stretch between its holder and others that have it in DRAM and can send their part no later
+    /// than that one all of it. The price stays that of one holder, because the target's own link may be the limit.
+    fn stripes(
+        &self,
+        holder: &Peer,
+        start: u32,
+        end: u32,
+        peers: &[Peer],
+    ) -> Vec<(NodeId, u32, u32)> {
+        let bytes = f64::from(end - start) * self.bytes_per_token();
+        let helps = |peer: &&Peer| {
+            let has = peer.node != holder.node
+                && peer.dram >= end
+                && !self.report.storage.has_checkpoints();
+            has && peer.finish_ms(bytes / 2.0, 0.0) < holder.finish_ms(0.0, 0.0)
+        };
+        let blocks = (end - start) / self.block();
+        let most = ((bytes / STRIPE_BYTES) as usize).min(blocks as usize).clamp(1, STRIPES_MAX);
+        let mut nodes: Vec<NodeId> =
+            peers.iter().filter(helps).map(|peer| peer.node).take(most - 1).collect();
+        nodes.push(holder.node);
+        let count = nodes.len() as u32;
+        let cut = |part: u32| {
+            if part == count { end } else { start + blocks * part / count * self.block() }
+        };
+        (0..).zip(nodes).map(|(part, node)| (node, cut(part), cut(part + 1))).collect()
+    }
+
     /// The plan's sources: neighbours from one peer become one stretch.
     fn sources(&self, taken: &[Stretch], peers: &[Peer], queue_ms: f64) -> Vec<Source> {
         let known = taken.last().map_or(0, |stretch| stretch.end);
-        let source = |run: &[Stretch]| {
+        let sources = |run: &[Stretch]| {
             let (first, last) = (run.first()?, run.last()?);
-            Some(self.source(peers.get(first.peer)?.node, first.start, last.end, known, queue_ms))
+            let holder = peers.get(first.peer)?;
+            let whole = self.source(holder.node, first.start, last.end, known, queue_ms);
+            let stripe = move |(node, start, end)| Source {
+                node,
+                start,
+                end: if end == last.end { whole.end } else { end },
+                ..whole
+            };
+            Some(
+                self.stripes(holder, first.start, last.end, peers)
+                    .into_iter()
+                    .map(stripe)
+                    .collect::<Vec<_>>(),
+            )
         };
-        taken.chunk_by(|a, b| a.peer == b.peer).filter_map(source).collect()
+        taken.chunk_by(|a, b| a.peer == b.peer).filter_map(sources).flatten().collect()
     }
 }

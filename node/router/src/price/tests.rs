@@ -142,6 +142,27 @@ fn a_cached_prefix_wins_and_a_busy_holder_is_left() {
     assert_eq!((source.node, source.start, source.end), (node(2), 0, 3_984));
 }
 
+#[test]
+fn a_large_fetch_is_striped_over_equal_holders_and_a_small_one_is_not() {
+    for (tokens, holders) in [(16_000, 3), (128, 1)] {
+        let (mut world, names) = (World::new(4, Params::default()), prompt(1, 0, tokens));
+        for n in 1..4 {
+            world.cache(n, &names, tokens);
+            world.load(n, |load| load.prefill_tokens = 1_000_000);
+        }
+        let sources = world.kv(&names, tokens + 5, 1).1.plan.sources;
+        assert_eq!(
+            BTreeSet::from_iter(sources.iter().map(|it| it.node)).len(),
+            holders,
+            "{sources:?}"
+        );
+        let end = sources.iter().try_fold(0, |end, it| {
+            (it.start == end && it.end.is_multiple_of(16)).then_some(it.end)
+        });
+        assert_eq!(end, Some(tokens), "{sources:?}");
+    }
+}
+
 /// Node 3 tells that it has placed a cold prompt on node 1.
 fn announce(world: &mut World, names: &[PrefixHash], eta: Span) {
     let (target, computed) = (view(1).target(report().engine), names.len() as u32 * 16);
