@@ -72,6 +72,9 @@ provided() {
     libnuma1) python3 -c 'import ctypes; ctypes.CDLL("libnuma.so.1")' ;;
     iproute2) have ip && have tc ;;
     xz-utils) have xz ;;
+    qemu-system-x86) have qemu-system-x86_64 ;;
+    busybox-static) have busybox && ! ldd "$(command -v busybox)" ;;
+    ibverbs-providers) [ -e /etc/libibverbs.d/rxe.driver ] ;;
     dpkg-dev) have dpkg-shlibdeps ;;
     systemd-container) have systemd-nspawn ;;
     *) have "$1" ;;

@@ -3,6 +3,7 @@
 //! * [`MappedFile`]: a whole file as bytes, read lazily by the kernel (weights).
 //! * [`Pool`]: DRAM slots for blocks; who may read or write a slot is checked here, by an atomic
 //!   word per slot, so that no caller can make two parties meet in one slot.
+//! * [`rdma`]: queues that send slots to slots on other machines.
 //! * [`prefer_huge_pages`]: advice about memory that is read from end to end (weights).
 //!
 //! Knows nothing of requests, peers or block keys. Every `unsafe` block states why it is sound.
@@ -10,6 +11,7 @@
 mod huge;
 mod mapped;
 mod pool;
+pub mod rdma;
 pub mod simd;
 
 pub use huge::prefer_huge_pages;

@@ -4,13 +4,14 @@ use memmap2::{MmapOptions, MmapRaw};
 use rustix::fs::{
     FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, ftruncate, memfd_create,
 };
+use rustix::mm::{Advice, madvise};
 use std::fmt;
 use std::io;
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// Slots begin at multiples of this many bytes.
 pub const PAGE: usize = 4096;
@@ -50,6 +51,10 @@ pub struct Pool {
     slot_bytes: usize,
     stride: usize,
     states: Box<[AtomicU64]>,
+    /// For each slot, a number that is odd while it has memory and grows when that is given back.
+    mappings: Box<[AtomicU32]>,
+    /// How often one of them has changed.
+    changes: AtomicU64,
 }
 
 /// State word of a slot: generation in the low half, users in the high half.
@@ -96,7 +101,9 @@ impl Pool {
         fcntl_add_seals(&memory, SealFlags::SHRINK | SealFlags::GROW)?;
         let map = MmapOptions::new().len(total).map_raw(&memory)?;
         let states = (0..slots).map(|_| AtomicU64::new(State::new(0, 0).0)).collect();
-        Ok(Arc::new(Self { map, memory, slot_bytes, stride, states }))
+        let (mappings, changes) =
+            ((0..slots).map(|_| AtomicU32::new(0)).collect(), AtomicU64::new(0));
+        Ok(Arc::new(Self { map, memory, slot_bytes, stride, states, mappings, changes }))
     }
 
     /// Bytes of memory that one slot of `slot_bytes` takes: rounded up to whole pages.
@@ -135,6 +142,7 @@ impl Pool {
                 _ => Err(PoolError::Busy(slot)),
             }
         })?;
+        self.mark_resident(slot);
         Ok(SlotWriter { pool: Arc::clone(self), slot })
     }
 
@@ -162,7 +170,52 @@ impl Pool {
         let _writer = SlotWriter { pool: Arc::clone(self), slot };
         let (flags, stride) =
             (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, self.stride as u64);
-        Ok(fallocate(&self.memory, flags, u64::from(slot) * stride, stride)?)
+        fallocate(&self.memory, flags, u64::from(slot) * stride, stride)?;
+        self.remap(slot, |number| Some((number | 1).wrapping_add(1)));
+        Ok(())
+    }
+
+    /// Faults the pages of these slots in, so that their first copy need not. Their bytes stay as they are.
+    pub fn populate(&self, slots: Range<u32>) -> io::Result<()> {
+        let (address, bytes) = self.span(&slots).ok_or(io::ErrorKind::InvalidInput)?;
+        // SAFETY: the range lies inside the mapping, and this advice neither reads nor writes it.
+        if unsafe { madvise(address.cast(), bytes, Advice::LinuxPopulateWrite) }.is_err() {
+            // Before Linux 5.14 the pages can be allocated, but not mapped.
+            let start = u64::from(slots.start) * self.stride as u64;
+            fallocate(&self.memory, FallocateFlags::KEEP_SIZE, start, bytes as u64)?;
+        }
+        slots.for_each(|slot| self.mark_resident(slot));
+        Ok(())
+    }
+
+    /// Address and length of a run of slots; `None` if it is empty or not inside the pool.
+    pub(crate) fn span(&self, slots: &Range<u32>) -> Option<(*mut u8, usize)> {
+        let inside = !slots.is_empty() && slots.end <= self.slots();
+        inside.then(|| (self.address(slots.start), slots.len() * self.stride))
+    }
+
+    /// Names the pages that a slot has now; `None` while it has none.
+    pub(crate) fn mapping(&self, slot: u32) -> Option<u32> {
+        Some(self.mappings.get(slot as usize)?.load(Ordering::Acquire))
+            .filter(|number| number % 2 == 1)
+    }
+
+    /// Grows whenever a slot gets or loses its memory.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Acquire)
+    }
+
+    fn mark_resident(&self, slot: u32) {
+        self.remap(slot, |number| (number % 2 == 0).then_some(number | 1));
+    }
+
+    fn remap(&self, slot: u32, next: impl Fn(u32) -> Option<u32>) {
+        let number = self.mappings.get(slot as usize);
+        if number
+            .is_some_and(|it| it.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).is_ok())
+        {
+            self.changes.fetch_add(1, Ordering::Release);
+        }
     }
 
     fn state(&self, slot: u32) -> Option<&AtomicU64> {
@@ -188,7 +241,7 @@ impl Pool {
         }
     }
 
-    /// Address of a slot that the caller has entered, which proves it to be inside the pool.
+    /// Address of a slot that the caller has entered, or otherwise knows to be inside the pool.
     fn address(&self, slot: u32) -> *mut u8 {
         // SAFETY: slot < slots, and slots × stride is the length of the mapping.
         unsafe { self.map.as_mut_ptr().add(slot as usize * self.stride) }
@@ -209,14 +262,14 @@ impl fmt::Debug for Pool {
 
 /// One slot, taken for writing; given back when dropped. Its bytes are what was there before.
 pub struct SlotWriter {
-    pool: Arc<Pool>,
-    slot: u32,
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) slot: u32,
 }
 
 /// One slot, taken for reading; given back when dropped. Its bytes do not change meanwhile.
 pub struct SlotReader {
-    pool: Arc<Pool>,
-    slot: u32,
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) slot: u32,
 }
 
 impl Deref for SlotWriter {

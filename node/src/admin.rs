@@ -1,6 +1,7 @@
 //! The routes for operators: `/admin/v1` and `/metrics`.
 
 pub(crate) mod blocks;
+mod doctor;
 pub(crate) mod explain;
 pub(crate) mod guard;
 mod keys;

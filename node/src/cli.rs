@@ -4,6 +4,7 @@ pub(crate) mod args;
 pub(crate) mod audit;
 pub(crate) mod blocks;
 pub(crate) mod client;
+pub(crate) mod doctor;
 pub(crate) mod keys;
 pub(crate) mod manual;
 pub(crate) mod members;

@@ -10,6 +10,7 @@ mod patterns;
 mod placement;
 mod server;
 mod sockets;
+mod transfer;
 
 pub(crate) use changes::Changes;
 pub(crate) use engine::{EngineConfig, Kind, MODELS_MAX};
@@ -47,7 +48,7 @@ pub(crate) struct Config {
     pub(crate) kv: kvstore::Retention,
     pub(crate) bucket: bucket::Config,
     pub(crate) audit: AuditConfig,
-    pub(crate) transfer: TransferConfig,
+    pub(crate) transfer: transfer::TransferSettings,
     pub(crate) log: LogConfig,
 }
 
@@ -163,16 +164,6 @@ pub(crate) struct AuditConfig {
     pub(crate) usage_days: u32,
 }
 
-/// `[transfer]`
-#[derive(Deserialize, Debug, Clone)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct TransferConfig {
-    /// Use QUIC over UDP, and TLS-TCP where it does not get through; false uses TLS-TCP only.
-    pub(crate) udp: bool,
-    /// Send blocks no faster than this; 0 sends as fast as possible.
-    pub(crate) throttle_mb_s: f64,
-}
-
 /// `[log]`
 #[derive(Deserialize, Debug, Clone)]
 #[serde(deny_unknown_fields, default)]
@@ -184,6 +175,11 @@ pub(crate) struct LogConfig {
 }
 
 impl ClusterConfig {
+    /// The IP addresses that it names.
+    pub(crate) fn addresses(&self) -> Vec<std::net::IpAddr> {
+        self.advertise.iter().chain([&self.listen]).map(SocketAddr::ip).collect()
+    }
+
     /// The salt root that `secret_file` stands for.
     pub(crate) fn secret(&self) -> Result<Option<[u8; 32]>, CliError> {
         let Some(file) = &self.secret_file else { return Ok(None) };
@@ -213,12 +209,6 @@ impl GossipConfig {
 impl AuditConfig {
     pub(crate) fn keep(&self) -> Duration {
         Duration::from_secs(u64::from(self.keep_days) * 86_400)
-    }
-}
-
-impl TransferConfig {
-    pub(crate) fn throttle_bytes_s(&self) -> Option<u64> {
-        (self.throttle_mb_s > 0.0).then_some((self.throttle_mb_s * 1e6) as u64)
     }
 }
 
@@ -281,12 +271,6 @@ impl Default for DramConfig {
 impl Default for AuditConfig {
     fn default() -> Self {
         Self { keep_days: 190, usage_days: 800 }
-    }
-}
-
-impl Default for TransferConfig {
-    fn default() -> Self {
-        Self { udp: true, throttle_mb_s: 0.0 }
     }
 }
 

@@ -37,6 +37,10 @@ impl Memory {
         Self { machine: machine.unwrap_or(u64::MAX), cgroup: cgroup.unwrap_or(u64::MAX) }
     }
 
+    pub(crate) fn usable(&self) -> u64 {
+        self.machine.min(self.cgroup)
+    }
+
     /// The size of the DRAM tier: as wanted, or reduced with a warning to what the cgroup leaves.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ mod cluster;
 mod config;
 mod data_dir;
 mod database;
+mod doctor;
 mod drain;
 mod engines;
 mod events;
@@ -93,6 +94,7 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Start(args) => startup::start(&args).await,
         Command::Join(args) => startup::join(&args).await,
         Command::Status(args) => cli::status::run(&args).await,
+        Command::Doctor(args) => cli::doctor::run(args).await,
         Command::Drain(args) => verbs::drain(&args).await,
         Command::Leave(args) => verbs::leave(&args).await,
         Command::Reload(args) => cli::reload::run(&args).await,

@@ -219,8 +219,13 @@ impl SignedDigest {
 
     /// Whether `bytes` are what the producer signed for `key`.
     pub fn covers(&self, key: &BlockKey, bytes: &[u8]) -> bool {
+        self.signs(key, ContentDigest::of(bytes))
+    }
+
+    /// [`Self::covers`] for bytes that were hashed as they came.
+    pub fn signs(&self, key: &BlockKey, digest: ContentDigest) -> bool {
         self.key == *key
-            && self.digest == ContentDigest::of(bytes)
+            && self.digest == digest
             && self.signature.verify(
                 &self.producer,
                 &Self::signed_bytes(&self.key, &self.digest, &self.producer, self.incarnation),

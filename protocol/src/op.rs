@@ -275,6 +275,8 @@ pub struct OwnKv {
     pub cached: u32,
     /// For a guest with a connector. Its slots are the DRAM slots of the `ready` blocks.
     pub loan: Option<Grant>,
+    /// Its part in a handoff by NIXL.
+    pub nixl: Option<crate::prompt::Nixl>,
 }
 
 /// What a lease gives a sequence.

@@ -14,7 +14,7 @@ pub struct Plan {
     pub prefill: Target,
     /// Who decodes.
     pub decode: Target,
-    /// Blocks to fetch from peers, in prompt order, not overlapping.
+    /// Blocks to fetch from peers, in prompt order. Where sources overlap, the later ones are fallbacks.
     pub sources: Vec<Source>,
     /// Expected costs.
     pub estimate: Estimate,
@@ -101,6 +101,11 @@ impl Profile {
     pub fn fits(&self) -> bool {
         self.labels.len().max(self.taints.len()).max(self.engines.len()) <= Self::LIST_MAX
             && self.labels.iter().chain(&self.taints).all(|label| label.len() <= Self::LABEL_MAX)
+    }
+
+    /// The label that a node adds for an engine that can hand blocks over by NIXL.
+    pub fn nixl_label(engine: EngineId) -> String {
+        format!("nixl={}", engine.0)
     }
 
     /// One of its engines. Nodes of wire version 5 tell of none.

@@ -6,6 +6,7 @@ use crate::controls::{Controls, Logprobs};
 use crate::hash::{ClientSalt, PrefixHash, Token};
 use crate::id::{NodeId, RequestId, SessionId, TenantId};
 use crate::time::Span;
+use crate::trust::UnixTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -131,9 +132,29 @@ pub enum StreamItem {
     Logprobs(Vec<Logprobs>),
     /// Comes right after `Started` if the serving node pins nothing from this token on.
     PinsEnd(u32),
+    /// The answer to [`Nixl::Hold`], before `Finished`. Since version 7.
+    Held(HeldBlocks),
     /// The tokens from here on come from another attempt. Only an entry node says it, to its frontend.
     #[serde(skip)]
     Resumed(Box<Resumed>),
+}
+
+/// An attempt's part in a handoff between the NixlConnectors of two vLLMs.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Nixl {
+    /// The engine holds the prompt's blocks for another.
+    Hold,
+    /// The engine reads them.
+    Read(HeldBlocks),
+}
+
+/// Blocks that an engine holds for another.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct HeldBlocks {
+    /// The holder's `kv_transfer_params`, as JSON that only engines understand.
+    pub params: String,
+    /// No read may begin later: vLLM does not notice that the blocks have been reused.
+    pub until: UnixTime,
 }
 
 /// The start of an attempt that continues an answer.

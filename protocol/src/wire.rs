@@ -6,6 +6,7 @@
 
 pub mod blobs;
 pub mod blocks;
+pub mod bulk;
 pub mod gossip;
 pub mod handshake;
 pub mod join;

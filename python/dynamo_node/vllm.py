@@ -1,5 +1,6 @@
 """vLLM's hooks for the connector. They ran with vLLM 0.32, and against the classes of 0.33 to 0.35."""
 
+import time
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -33,6 +34,13 @@ class Report(WorkerMetadata):  # type: ignore[misc]
 
     def aggregate(self, other: "Report") -> "Report":
         return Report(self.numbers + other.numbers)
+
+
+def _reads_by_nixl(params: dict[str, Any]) -> bool:
+    """Whether NixlConnector, which is asked next, loads the prompt. It would not notice blocks that were reused."""
+    if "dynamo_node_until" in params and time.time() >= params["dynamo_node_until"]:
+        params["do_remote_prefill"] = False
+    return bool(params.get("do_remote_prefill"))
 
 
 class Connector(base.KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
@@ -93,11 +101,13 @@ class Connector(base.KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
                 self._scheduler.add(request)
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
+        tokens: int | None = 0
         if self._scheduler is not None and not self._off:
             with self._guard():
                 tokens = self._scheduler.match(request.request_id, num_computed_tokens)
-                return tokens, bool(tokens)
-        return 0, False
+        if tokens is not None and _reads_by_nixl(request.kv_transfer_params or {}):
+            return 0, False
+        return tokens, bool(tokens)
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         # Not guarded: the engine would wait for ever for a promised load.

@@ -8,17 +8,18 @@ import random
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import traceback
 import urllib.error
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
 import vllm_pair
-from servers import send
+from servers import ask, free_port, send
 from vllm_pair import tokens, until
 
 BINARY, CACHE, VLLM = sys.argv[1:4]
@@ -303,6 +304,82 @@ def no_prefix_caching():
         assert len(node.complete(tokens(300), 4)[0]) == 4
 
 
+def nixl():
+    roles = [f'role = "{role}"\nserver.nixl = {free_port()}' for role in ("prefill", "decode")]
+    with nodes("qwen3", FLOAT, engines=roles) as (prefill, decode):
+        assert prefill.engine()["nixl"] and decode.engine()["nixl"], prefill.engine()
+        until("both offer NIXL", lambda: sum("nixl=0" in it["labels"] for it in decode.status()["nodes"]) == 2)
+
+        def request(prompt):
+            body = decode.body(prompt, 12, "s")
+            del body["nvext"]["target"]
+            return body
+
+        def hand_over(meanwhile=lambda: None):
+            """Returns how many reads and how many computed prompts that added."""
+            prompt, before = tokens(1500), decode.engine()["nixl"]
+            answer = ThreadPoolExecutor().submit(ask, decode.port, "/v1/completions", request(prompt))
+            meanwhile()
+            answer = answer.result()
+            answer = answer["nvext"]["completion_token_ids"], answer["choices"][0]["logprobs"]["token_logprobs"]
+            is_same(answer, decode.complete(prompt, 12, salt="cold"))
+            return [decode.engine()["nixl"][key] - before[key] for key in ("read", "computed")]
+
+        def when_held(act):
+            """The decode engine's core is stopped until the blocks are held and `act` is done."""
+            held, core = prefill.engine()["nixl"]["held"], vllm_pair.core(decode)
+            os.kill(core, signal.SIGSTOP)
+
+            def meanwhile():
+                until("the blocks are held", lambda: prefill.engine()["nixl"]["held"] > held)
+                act()
+                os.kill(core, signal.SIGCONT)
+
+            return meanwhile
+
+        assert hand_over() == [1, 0]
+        moved = decode.metric("nixl_bytes_transferred_sum")
+        assert moved > 0 and decode.engine()["connector"]["loaded_blocks"] == 0, decode.engine()
+        is_clean(prefill), is_clean(decode)
+
+        # Too late to begin safely, and not yet given up.
+        assert hand_over(when_held(lambda: time.sleep(16))) == [0, 1]
+        assert decode.metric("nixl_bytes_transferred_sum") == moved and not decode.engine()["warnings"]
+
+        # Later still: the holder has freed the blocks and filled them with another prompt.
+        def reuse():
+            until("the lease is over", lambda: prefill.metric("kv_cache_usage_perc") == 0)
+            for _ in range(3):
+                prefill.complete(tokens(3000), 1)
+
+        assert hand_over(when_held(reuse)) == [0, 1]
+        assert decode.metric("nixl_bytes_transferred_sum") == moved
+        until("both offer NIXL again", lambda: sum("nixl=0" in it["labels"] for it in decode.status()["nodes"]) == 2)
+
+        # Cancelled.
+        with ExitStack() as stream:
+            meanwhile = when_held(stream.close)
+            stream.enter_context(send(decode.port, "/v1/completions", request(tokens(1500)) | {"stream": True}))
+            meanwhile()
+        is_clean(prefill), is_clean(decode)
+
+        # Lost.
+        assert hand_over(when_held(lambda: os.killpg(prefill.engine()["pid"], signal.SIGKILL))) == [0, 1]
+        assert "a handoff by NIXL failed" in str(decode.engine()["warnings"]) and decode.engine()["deaths"] == 0
+        until("no block is held", lambda: decode.metric("kv_cache_usage_perc") == 0)
+        return f"{moved:.0f} bytes read"
+
+
+def no_nixl():
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "nixl.py").write_text("raise ModuleNotFoundError(\"No module named 'nixl'\")")
+        hidden = {"PYTHONPATH": f"{folder}:{vllm_pair.FIXTURES / 'vllm_probe'}"}
+        with nodes("qwen3", FLOAT, count=1, engines=[f"server.nixl = {free_port()}"], variables=[hidden]) as [node]:
+            engine = node.engine()
+            assert engine["connector"] and engine["nixl"] is None and "install the package nixl" in str(engine["warnings"]), engine
+            assert len(node.complete(tokens(300), 4)[0]) == 4
+
+
 TESTS = {
     "gemma3": partial(second_turn, "gemma3", FLOAT),
     "gpt-oss": partial(second_turn, "gpt-oss", HALF),
@@ -324,6 +401,8 @@ TESTS = {
     "other-block-size": partial(different_layouts, "qwen3", "--block-size 32"),
     "other-drafts": lambda: different_layouts("qwen3", DRAFT % vllm_pair.model(VLLM, MODELS, "qwen3-one-head")),
     "no-prefix-caching": no_prefix_caching,
+    "nixl": nixl,
+    "no-nixl": no_nixl,
 }
 
 chosen, failed = sys.argv[4:] or TESTS, 0

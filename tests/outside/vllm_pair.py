@@ -41,6 +41,11 @@ def tokens(count):
     return [random.randrange(10, 1000) for _ in range(count)]
 
 
+def core(node):
+    """The process of its engine's scheduler."""
+    return int(subprocess.check_output(["pgrep", "--pgroup", str(node.engine()["pid"]), "--full", "EngineCore"]))
+
+
 class Node:
     def __init__(self, folder):
         self.folder, self.port = folder, free_port()
@@ -75,18 +80,18 @@ class Node:
 
 
 @contextmanager
-def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), variables=()):
-    """They fetch whatever they can. `config` has further sections; `each` and `variables` add to each engine."""
+def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), variables=(), engines=()):
+    """They fetch whatever they can. `config` has further sections; the last three add flags, variables and keys to each engine."""
     with tempfile.TemporaryDirectory() as temporary, ExitStack() as stack:
         all, first, waits = [Node(Path(temporary) / str(at)) for at in range(count)], free_port(), []
-        for node, own, more in zip_longest(all, each, variables, fillvalue=""):
+        for node, own, more, keys in zip_longest(all, each, variables, engines, fillvalue=""):
             node.folder.mkdir()
             env = VARIABLES | {"PYTHONPATH": str(FIXTURES / "vllm_probe"), "PROBE_FAULT": str(node.fault)} | dict(more)
             env = ", ".join(f"{name} = {json.dumps(value)}" for name, value in env.items())
             (node.folder / "node.toml").write_text(
-                f'[engine]\nkind = "vllm"\nmodel = "{path}"\nserved_name = "m"\n'
-                f'[engine.server]\ncommand = ["{vllm}"]\nargs = {json.dumps(f"{FLAGS} {flags} {own}".split())}\n'
-                f"env = {{ {env} }}\n[dram]\nmib = {dram_mib}\n[nvme]\nmib = 0\n"
+                f'[engine]\nkind = "vllm"\nmodel = "{path}"\nserved_name = "m"\n{keys}\n'
+                f'server.command = ["{vllm}"]\nserver.args = {json.dumps(f"{FLAGS} {flags} {own}".split())}\n'
+                f"server.env = {{ {env} }}\n[dram]\nmib = {dram_mib}\n[nvme]\nmib = 0\n"
                 f"[placement]\nassume_prefill_tokens_s = 50.0\nassume_bandwidth_mb_s = 1000.0\n{config}"
             )
         # A node without an engine is there at once, so the others load side by side.

@@ -210,3 +210,27 @@ fn a_discarded_slot_takes_no_memory_and_one_in_use_is_kept() {
     assert!(reader.iter().all(|byte| *byte == 7));
     assert!(pool.reader(0, 1).unwrap().iter().all(|byte| *byte == 0));
 }
+
+#[test]
+fn populating_takes_memory_and_keeps_the_bytes() {
+    let pool = Pool::new(4 * PAGE, 8).unwrap();
+    let pages = || rustix::fs::fstat(&pool.memory).unwrap().st_blocks as usize * 512 / PAGE;
+    pool.writer(2, 1).unwrap()[5] = 7;
+    pool.populate(1..4).unwrap();
+    assert_eq!((pages(), pool.reader(2, 1).unwrap()[5]), (12, 7));
+    assert!(pool.populate(7..9).is_err());
+}
+
+#[test]
+fn a_slot_that_was_discarded_has_another_mapping() {
+    let pool = Pool::new(PAGE, 2).unwrap();
+    assert_eq!(pool.mapping(0), None);
+    pool.populate(0..1).unwrap();
+    let first = pool.mapping(0).unwrap();
+    drop(pool.writer(0, 1));
+    assert_eq!(pool.mapping(0), Some(first));
+    pool.discard(0).unwrap();
+    assert_eq!(pool.mapping(0), None);
+    drop(pool.writer(0, 2));
+    assert!(pool.mapping(0).is_some_and(|second| second != first));
+}

@@ -27,6 +27,11 @@ pub trait Engine: Send + Sync + 'static {
     /// How it is now.
     fn health(&self) -> Health;
 
+    /// Whether it can take part in a handoff by NIXL now.
+    fn has_nixl(&self) -> bool {
+        false
+    }
+
     /// What `status` shows of it, as a JSON object. `warnings` lists what its operator should mend.
     fn details(&self) -> serde_json::Value {
         serde_json::json!({ "warnings": [] })

@@ -8,6 +8,7 @@ mod events;
 mod health;
 mod job;
 mod launch;
+mod nixl;
 mod process;
 mod reply;
 mod server;
@@ -92,6 +93,7 @@ struct State {
     meter: Meter,
     /// Requests that failed since one last finished.
     failures: u32,
+    handoffs: nixl::Handoffs,
 }
 
 /// For the block manager, in order. Its length is bounded by the leases, the staging area and one
@@ -176,7 +178,13 @@ impl Guest {
         }
         let (seats, total_blocks) = (config.max_batch, spec.slots);
         let load = EngineLoad { seats, total_blocks, ..EngineLoad::default() };
-        let state = State { health: Health::Healthy, load, meter: Meter::default(), failures: 0 };
+        let state = State {
+            health: Health::Healthy,
+            load,
+            meter: Meter::default(),
+            failures: 0,
+            handoffs: Default::default(),
+        };
         let shared = Arc::new(Shared {
             spec,
             processor: model.processor().clone(),
@@ -249,10 +257,21 @@ impl Engine for Guest {
         lock(&self.shared.state).health.clone()
     }
 
+    /// The connector keeps late reads from starting. With checkpoints it would have to know what NIXL loads.
+    fn has_nixl(&self) -> bool {
+        let Shared { server, connector, spec, state, .. } = &*self.shared;
+        let possible = server.nixl && connector.is_some() && !spec.storage.id().has_checkpoints();
+        possible && lock(state).handoffs.warning().is_none()
+    }
+
     fn details(&self) -> Value {
-        let Shared { server, cache, connector, .. } = &*self.shared;
+        let Shared { server, cache, connector, state, .. } = &*self.shared;
+        let (nixl, paused) = {
+            let it = &lock(state).handoffs;
+            (json!({"held": it.held, "read": it.read, "computed": it.computed}), it.warning())
+        };
         let cache = lock(cache);
-        let now = [cache.warning(), connector.as_ref().and_then(Connector::warning)];
+        let now = [cache.warning(), connector.as_ref().and_then(Connector::warning), paused];
         let warnings = server.lacking.iter().cloned().chain(now.into_iter().flatten());
         json!({
             "url": server.endpoint.url.as_str(),
@@ -260,6 +279,7 @@ impl Engine for Guest {
             "version": server.version,
             "kv_events": cache.is_exact(),
             "connector": connector.as_ref().map(Connector::figures),
+            "nixl": server.nixl.then_some(nixl),
             "warnings": warnings.collect::<Value>(),
         })
     }

@@ -161,7 +161,7 @@ impl Translator {
                 Step::More
             }
             StreamItem::Failed(refusal) => Step::Failed(refusal),
-            StreamItem::Resumed(_) | StreamItem::PinsEnd(_) => Step::More,
+            StreamItem::Resumed(_) | StreamItem::PinsEnd(_) | StreamItem::Held(_) => Step::More,
         }
     }
 

@@ -100,6 +100,9 @@ impl State {
                 In::Purge { call: self.callers.order(caller), blocks, tombstones }
             }
             BlockCall::Stats(caller) => return drop(caller.send(self.stores.machine.stats())),
+            BlockCall::Populate(all, caller) => {
+                return drop(caller.send(self.stores.machine.populate(all)));
+            }
             BlockCall::Disks(caller) => {
                 return drop(caller.send(self.disks.values().cloned().collect()));
             }

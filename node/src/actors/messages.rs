@@ -64,6 +64,8 @@ pub(crate) enum BlockCall {
     /// Apply purges; the node then knows so many.
     Purge(Vec<Blocks>, u64, Reply<Done>),
     Stats(Reply<Vec<kvstore::Stats>>),
+    /// See [`kvstore::Stores::populate`].
+    Populate(bool, Reply<Option<(StorageId, Vec<protocol::block::SlotId>)>>),
     Disks(Reply<Vec<Arc<NvmeTier>>>),
     /// Have a store for each of these, and no other.
     Configure(Vec<kvstore::Config>, Reply<Result<(), kvstore::ConfigError>>),

@@ -17,7 +17,7 @@ use protocol::event::MemberState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tiers::nvme::{NvmeState, NvmeStatus};
-use transfer::{PathStats, Via};
+use transfer::{Carrier, PathStats, Via};
 
 const PREFIX: &str = "dynamo_node";
 
@@ -195,6 +195,13 @@ fn retention(registry: &mut Registry, stores: &[kvstore::Stats]) {
         "result",
         fetched,
     );
+    let again = sum(|c| c.fetch_fallbacks);
+    counter(
+        registry,
+        "fetch_fallbacks",
+        "Blocks that a fetch did not bring and that were sought elsewhere",
+        again,
+    );
     let ahead = [
         ("used", sum(|c| c.prefetch_used)),
         ("late", sum(|c| c.prefetch_late)),
@@ -356,6 +363,15 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
     let count = |of: fn(&PathStats) -> u64| paths.iter().map(of).sum::<u64>();
     let values = [Via::Quic, Via::TlsTcp].map(|via| (via.name(), over(via)));
     labelled(registry, "paths", "Peers by the transport last used to reach them", "via", values);
+    let by = |carrier| {
+        paths
+            .iter()
+            .filter_map(|path| path.bulk.as_ref()?.carrier)
+            .filter(|it| *it == carrier)
+            .count() as u64
+    };
+    let values = [Carrier::Encrypted, Carrier::Plain, Carrier::Rdma].map(|it| (it.name(), by(it)));
+    labelled(registry, "bulk_paths", "Peers by what carried their last large fetch", "via", values);
     let held = paths.iter().filter(|path| path.quarantined_ms.is_some()).count() as u64;
     gauge(registry, "paths_quarantined", "Peers quarantined after failures", held);
     let blocked = count(|path| path.udp_blocked);

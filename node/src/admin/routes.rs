@@ -5,7 +5,7 @@ use crate::admin::blocks::BlockRoutes;
 use crate::admin::guard::{self, Answer, Guard, Problem};
 use crate::admin::status::Sources;
 use crate::admin::types::{Reloaded, Ticket};
-use crate::admin::{blocks, explain, keys, members, metrics, status, usage};
+use crate::admin::{blocks, doctor, explain, keys, members, metrics, status, usage};
 use crate::blocks::removals::Removals;
 use crate::cluster::members::Members;
 use crate::outdated::Outdated;
@@ -60,6 +60,7 @@ pub(crate) fn routes(parts: Parts) -> Routes {
     let members = &sources.requests.local.members;
     let admin = Router::new()
         .route("/admin/v1/status", get(status::serve).with_state(sources.clone()))
+        .route("/admin/v1/doctor", post(doctor::serve).with_state(sources.clone()))
         .route("/admin/v1/ticket", get(ticket).with_state(members.clone()))
         .route("/admin/v1/route/explain", post(explain::serve).with_state(view.clone()))
         .route("/admin/v1/drain", post(drain).delete(cancel_drain).with_state(frontend.clone()))

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tiers::nvme::{IoMode, NvmeState, NvmeStatus};
-use transfer::PathStats;
+use transfer::{BulkStats, Carrier, PathStats, Via};
 
 /// Longest wait for the NVMe tier's figures: a disk that hangs must not hang `status`.
 const DISK_WITHIN: Duration = Duration::from_secs(1);
@@ -64,8 +64,15 @@ pub(crate) fn state_name(state: MemberState) -> &'static str {
     }
 }
 
+pub(crate) fn block_path(path: &PathStats) -> Option<types::BlockPath> {
+    let BulkStats { carrier, address, connections, why, .. } = path.bulk.clone()?;
+    let via = carrier.map(Carrier::name).or(path.via.map(Via::name))?.into();
+    Some(types::BlockPath { via, address: address.map(|it| it.to_string()), connections, why })
+}
+
 fn path(path: &PathStats) -> types::Path {
     types::Path {
+        blocks: block_path(path),
         via: path.via.map(|via| via.name().into()),
         rtt_ms: path.rtt_ms,
         bandwidth_mb_s: path.bandwidth_bytes_s.map(|rate| rate / 1e6),
@@ -188,6 +195,7 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
             .chain(all.values().flat_map(|engine| engine.warnings(pools)))
             .chain(sources.outdated.all().filter_map(|(_, warning)| warning))
             .chain(failures)
+            .chain(sources.requests.transfer.warning())
             .chain(members.access.borrow().warnings.clone())
             .chain(sources.requests.tenants.key_file_warning())
             .chain(displaced)

@@ -88,6 +88,32 @@ responses! {
         failures: u64,
         corrupt: u64,
         quarantined_ms: Option<u64>,
+        /// Known after the first large fetch.
+        blocks: Option<BlockPath>,
+    }
+
+    /// How large fetches from a member go.
+    struct BlockPath {
+        /// `rdma`, `plain-tcp`, `encrypted-tcp`, or as requests do.
+        via: String,
+        address: Option<String>,
+        connections: usize,
+        /// Why that is slower than configured, with the remedy.
+        why: Option<String>,
+    }
+
+    struct Diagnosis {
+        /// No check has a remedy.
+        ok: bool,
+        checks: Vec<Check>,
+    }
+
+    /// One line of `doctor`.
+    struct Check {
+        name: String,
+        ok: bool,
+        found: String,
+        remedy: Option<String>,
     }
 
     struct MemberEngine {
@@ -526,5 +552,14 @@ impl UsageReport {
         };
         let rows = self.rows().map(|row| row.into_iter().map(plain).collect::<Vec<_>>().join(","));
         [self.columns().join(",")].into_iter().chain(rows).collect::<Vec<_>>().join("\n")
+    }
+}
+
+impl Engine {
+    /// How its connector copies blocks, once that is measured.
+    pub(crate) fn copier(&self) -> Option<String> {
+        let copier = &self.details.get("connector")?["copier"];
+        let (path, speed) = copier["path"].as_str().zip(copier["gb_s"].as_f64())?;
+        (speed > 0.0).then(|| format!("copies by {path} at {speed} GB/s"))
     }
 }

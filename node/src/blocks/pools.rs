@@ -16,6 +16,10 @@ impl Pools {
         self.0.read().get(&storage).map(|(pool, _)| pool.clone())
     }
 
+    pub(crate) fn all(&self) -> Vec<Arc<Pool>> {
+        self.0.read().values().map(|(pool, _)| pool.clone()).collect()
+    }
+
     pub(crate) fn share(&self, storage: StorageId) -> Option<u32> {
         self.0.read().get(&storage).map(|(_, slots)| *slots)
     }

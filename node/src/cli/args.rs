@@ -63,6 +63,9 @@ pub(crate) enum Command {
     Join(JoinArgs),
     /// Show the nodes of the cluster.
     Status(StatusArgs),
+    /// Check a machine: GPUs, RDMA, limits, buffers, disks, clock, engines, and a transfer from each peer.
+    /// The node does that if one runs.
+    Doctor(crate::cli::doctor::Args),
     /// Move a node's work to the others and wait until it has none. It keeps running and lending its
     /// cache until it is stopped.
     Drain(DrainArgs),

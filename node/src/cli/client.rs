@@ -12,11 +12,15 @@ use std::time::Duration;
 const CHECK_NODE: &str =
     "check that --node names the node's HTTP listener, or its admin listener if it has one";
 
+pub(crate) const DEFAULT_NODE: &str = "http://127.0.0.1:8000";
+/// How the error begins when nobody answers.
+pub(crate) const NO_NODE: &str = "no node answers";
+
 /// Options of verbs that talk to a running node.
 #[derive(clap::Args, Debug, Clone)]
 pub(crate) struct ClientArgs {
     /// HTTP address of the node: a URL, HOST:PORT or PORT.
-    #[arg(long, env = "DYNAMO_NODE", default_value = "http://127.0.0.1:8000", value_name = "URL")]
+    #[arg(long, env = "DYNAMO_NODE", default_value = DEFAULT_NODE, value_name = "URL")]
     pub(crate) node: String,
     /// File with the node's admin key, for callers that are not on its machine.
     #[arg(long, env = "DYNAMO_ADMIN_KEY_FILE", value_name = "FILE", value_parser = path_argument())]
@@ -66,8 +70,9 @@ pub(crate) async fn send(
     url.set_query(query);
     let node = url.origin().ascii_serialization();
     let client = common::http::with_key(args.admin_key_file.as_deref())?;
-    // A reload waits for a Python policy to start.
-    let within = Duration::from_secs(if path.ends_with("reload") { 300 } else { 10 });
+    // A reload waits for a Python policy to start, and doctor measures each peer.
+    let slow = path.ends_with("reload") || path.ends_with("doctor");
+    let within = Duration::from_secs(if slow { 300 } else { 10 });
     let mut request = client.request(method, url).timeout(within);
     if let Some(body) = &body {
         request = request.json(body);
@@ -78,7 +83,7 @@ pub(crate) async fn send(
             cause = source;
         }
         CliError::new(
-            format!("no node answers at {node}: {cause}"),
+            format!("{NO_NODE} at {node}: {cause}"),
             format!("start one with `dynamo-node start`, or {CHECK_NODE}"),
         )
     };
@@ -108,7 +113,7 @@ pub(crate) async fn send(
         422 if path.ends_with("reload") => {
             "nothing has changed; mend that and run `dynamo-node reload` again"
         }
-        404 if ["nodes", "tokens", "rotate", "keys", "tenants"]
+        404 if ["nodes", "tokens", "rotate", "keys", "tenants", "doctor"]
             .iter()
             .any(|it| path.contains(it)) =>
         {

@@ -1,9 +1,26 @@
 //! `dynamo-node status`
 
-use crate::admin::types::{Member, MemberEngine, Status, Wire};
+use crate::admin::types::{BlockPath, Member, MemberEngine, Status, Wire};
 use crate::cli::client::{StatusArgs, call, cell, show};
 use common::CliError;
 use common::print::table;
+use std::collections::BTreeMap;
+
+/// One line for the members whose blocks come in the same way.
+fn block_paths(status: &Status) -> Vec<String> {
+    let mut ways = BTreeMap::<String, Vec<String>>::new();
+    for node in &status.nodes {
+        let Some(BlockPath { via, why, .. }) = node.path.as_ref().and_then(|it| it.blocks.as_ref())
+        else {
+            continue;
+        };
+        let way = why.as_ref().map_or(via.clone(), |why| format!("{via}, because {why}"));
+        ways.entry(way).or_default().push(format!("{:.8}", node.id));
+    }
+    ways.into_iter()
+        .map(|(way, nodes)| format!("blocks from {}: {way}", nodes.join(", ")))
+        .collect()
+}
 
 /// The cluster's nodes, wire versions and warnings.
 fn overview(status: &Status) -> Vec<String> {
@@ -35,6 +52,7 @@ fn overview(status: &Status) -> Vec<String> {
     if let Some(Wire { version, min, level }) = status.wire {
         lines.push(format!("wire: version {version} (oldest spoken: {min}), site level {level}"));
     }
+    lines.extend(block_paths(status));
     for engine in &status.engines {
         let (name, deaths) = (&engine.name, engine.deaths);
         let state =
@@ -45,15 +63,8 @@ fn overview(status: &Status) -> Vec<String> {
         if matches!(state, "loading" | "stopping") {
             lines.push(format!("engine {name} here: {state}"));
         }
+        lines.extend(engine.copier().map(|copier| format!("engine {name} here: {copier}")));
         let copier = engine.details.get("connector").map(|it| &it["copier"]);
-        if let Some((path, speed)) =
-            copier.and_then(|it| it["path"].as_str().zip(it["gb_s"].as_f64()))
-        {
-            lines.extend(
-                (speed > 0.0)
-                    .then(|| format!("engine {name} here: copies by {path} at {speed} GB/s")),
-            );
-        }
         let refused = copier.and_then(|it| it["refused"].as_array()).into_iter().flatten();
         lines.extend(
             refused.filter_map(|why| Some(format!("engine {name} here: {}", why.as_str()?))),

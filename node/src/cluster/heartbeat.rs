@@ -42,7 +42,16 @@ impl Reporter {
         };
         let NodeConfig { labels, taints, .. } = &self.config.load().node;
         let engines = self.engines.all().into_values().filter_map(profile).collect();
-        Profile { labels: labels.clone(), taints: taints.clone(), engines }
+        let nixl = self.engines.running().filter(|it| it.engine.has_nixl());
+        let labels = labels
+            .iter()
+            .cloned()
+            .chain(nixl.map(|it| Profile::nixl_label(it.engine.spec().engine)));
+        Profile {
+            labels: labels.take(Profile::LIST_MAX).collect(),
+            taints: taints.clone(),
+            engines,
+        }
     }
 
     /// Reports once, after the block manager has handled all earlier messages.

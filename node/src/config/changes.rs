@@ -48,7 +48,8 @@ impl Config {
                 node.data_dir node.site http.listen http.admin_listen http.responses_mib
                 cluster.listen cluster.advertise cluster.secret_file
                 dram.mib nvme.mib nvme.dir nvme.threads bucket.url bucket.keep_days bucket.options
-                transfer.udp log.format
+                transfer.udp transfer.connections transfer.plain_tcp transfer.rdma transfer.rdma_devices
+                transfer.rdma_traffic_class log.format
         );
         changes.need_restart.extend(tls_switched.then_some("http.tls_cert"));
         changes

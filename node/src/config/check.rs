@@ -181,6 +181,7 @@ impl Config {
                 );
             }
         }
+        self.transfer.check()?;
         if !(1..=3600).contains(&self.http.idle_s) {
             return usage(
                 format!("http.idle_s = {} is not from 1 to 3600", self.http.idle_s),

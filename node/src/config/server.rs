@@ -23,6 +23,9 @@ pub(crate) struct ServerSettings {
     pub(crate) stall_s: u32,
     /// Whether vLLM's blocks are shared.
     pub(crate) connector: bool,
+    /// Where vLLM's NixlConnector listens, if it is to be used.
+    #[serde(deserialize_with = "super::sockets::optional")]
+    pub(crate) nixl: Option<std::net::SocketAddr>,
     /// Of an engine that the node starts: program, flags, variables and port.
     pub(crate) command: Vec<String>,
     pub(crate) args: Vec<String>,
@@ -46,6 +49,7 @@ impl Default for ServerSettings {
             max_batch: 0,
             stall_s: 120,
             connector: true,
+            nixl: None,
             command: Vec::new(),
             args: Vec::new(),
             env: BTreeMap::new(),
@@ -77,6 +81,19 @@ impl EngineConfig {
         {
             let message = format!("engine.server: {text:?} is not a ZeroMQ address");
             return Err(CliError::usage(message, "write tcp://HOST:PORT or ipc://PATH"));
+        }
+        if server.nixl.is_some() && !(server.connector && self.kind == Kind::Guest(GuestKind::Vllm))
+        {
+            let message = "engine.server.nixl needs the engine vllm with engine.server.connector";
+            return Err(CliError::usage(message, "leave the key out"));
+        }
+        if let Some(address) = server.nixl.filter(|it| it.ip().is_unspecified() || it.port() == 0) {
+            let message =
+                format!("other engines cannot connect to engine.server.nixl = \"{address}\"");
+            return Err(CliError::usage(
+                message,
+                "give this machine's address and a free port, as in \"10.0.0.5:5600\"",
+            ));
         }
         if server.stall_s == 0 {
             return Err(CliError::usage(

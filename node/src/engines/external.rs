@@ -55,6 +55,7 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
         kind,
         place,
         connector: given.connector,
+        nixl: given.nixl,
         stall,
     }));
     let _ = kept.set(launcher.clone());

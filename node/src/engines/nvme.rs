@@ -112,7 +112,7 @@ pub(crate) fn start(
 }
 
 /// Bytes that a folder takes.
-fn used(folder: &Path) -> u64 {
+pub(crate) fn used(folder: &Path) -> u64 {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = entries.filter_map(|entry| {
         let about = entry.metadata().ok()?;

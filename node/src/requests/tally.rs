@@ -29,7 +29,8 @@ impl Tally {
             StreamItem::Started(_)
             | StreamItem::Tokens(_)
             | StreamItem::Logprobs(_)
-            | StreamItem::PinsEnd(_) => {}
+            | StreamItem::PinsEnd(_)
+            | StreamItem::Held(_) => {}
             StreamItem::Resumed(_) => Self::count(&self.resumed),
             StreamItem::Failed(_) => Self::count(&self.broken),
             StreamItem::Finished(finish) => {

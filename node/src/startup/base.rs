@@ -125,6 +125,9 @@ fn bind_transfer(
             ..transfer::Limits::default()
         },
         throttle_bytes_s: config.transfer.throttle_bytes_s(),
+        bulk: config.transfer.bulk(config.cluster.addresses()),
+        workers: transfer::workers()
+            .map_err(|error| CliError::new(error, "raise the limit on threads for this process"))?,
     };
     transfer::Transfer::bind(config, host).map_err(bind::transfer_fault)
 }

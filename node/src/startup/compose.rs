@@ -15,6 +15,7 @@ use crate::actors::transfer_agent::host::Services;
 use crate::actors::transfer_agent::{self, TransferAgent};
 use crate::admin::routes::{Parts, routes};
 use crate::blocks::bucket::Bucket;
+use crate::blocks::memory::Memory;
 use crate::blocks::orders::Orders;
 use crate::blocks::pools::Pools;
 use crate::blocks::purges::Purges;
@@ -331,6 +332,13 @@ impl Composed {
             peer,
         });
         let learner = Arc::new(Learner { catalog: local.catalog.clone(), peers: peers.clone() });
+        let memory = Arc::new(Memory {
+            block_manager: local.block_manager.clone(),
+            pools: local.pools.clone(),
+            transfer: peers.transfer.clone(),
+            rdma: self.view.requests.config.load().transfer.rdma,
+        });
+        jobs.keep_running("dram", &memory, Memory::run);
         jobs.keep_running("heartbeat", &self.reporter, Reporter::run);
         jobs.keep_running("reconnect", &search, Search::run);
         jobs.keep_running("secrets", puller, Puller::keep_secrets);

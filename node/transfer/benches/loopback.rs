@@ -1,8 +1,5 @@
-//! Blocks over loopback: verified fetches over QUIC and TLS-TCP beside plain tokio TCP, interleaved
-//! in one run.
-//!
-//! `cargo bench -p transfer` prints GB/s (lowest, median, highest round), CPU seconds per GB of
-//! both ends together, and the ratio of the medians. `-- ROUNDS` sets the number of rounds.
+//! One end of a transfer over loopback, for `tests/outside/transfer_bench.py`: `ARM BLOCK_MIB` holds blocks and
+//! prints its port; `ARM BLOCK_MIB PORT` fetches all of them for each line that it reads, and prints one.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // measures real time
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // not a product
 
@@ -21,23 +18,27 @@ use protocol::wire::blocks::BlocksRequest;
 use protocol::wire::handshake::{Hello, VERSION, VERSION_MIN};
 use protocol::wire::join::{JoinAnswer, JoinRefusal, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
-use std::net::SocketAddr;
+use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use transfer::{Host, Limits, ReadBlock, Transfer, TransferConfig};
 
-const BLOCK: usize = 1 << 20;
-const BLOCKS: u32 = 128;
+/// Far more than any cache holds.
+const BYTES: usize = 512 << 20;
+/// What the limits work on at a time, so that it is in the cache.
+const PIECE: usize = 1 << 20;
+const LIFE: Incarnation = Incarnation { counter: 1, nonce: 1 };
 
-struct Holder {
+/// Both ends know all blocks.
+struct Blocks {
     pool: Arc<Pool>,
     digests: Vec<SignedDigest>,
 }
 
-impl Host for Holder {
+impl Host for Blocks {
     fn is_member(&self, _node: &NodeId) -> bool {
         true
     }
@@ -55,19 +56,14 @@ impl Host for Holder {
         _: NodeId,
         request: BlocksRequest,
     ) -> BoxFuture<'_, Vec<Option<ReadBlock>>> {
-        Box::pin(async move {
-            let read = request.keys.iter().map(|key| {
-                let at = key.prefix.0 as usize;
-                let bytes = self.pool.reader(at as u32, 1).ok()?;
-                Some(ReadBlock {
-                    digest: self.digests[at].clone(),
-                    bytes,
-                    claims: Vec::new(),
-                    lease: None,
-                })
-            });
-            read.collect()
-        })
+        let read = |key: &BlockKey| {
+            let (digest, bytes) = (
+                self.digests[key.prefix.0 as usize].clone(),
+                self.pool.reader(key.prefix.0 as u32, 1).ok()?,
+            );
+            Some(ReadBlock { digest, bytes, claims: Vec::new(), lease: None })
+        };
+        Box::pin(std::future::ready(request.keys.iter().map(read).collect()))
     }
 }
 
@@ -75,144 +71,159 @@ fn key(n: u32) -> BlockKey {
     BlockKey { prefix: PrefixHash(n.into()), storage: StorageId(1) }
 }
 
-fn node(seed: u8, udp: bool, holder: Arc<Holder>) -> (NodeId, Arc<Transfer>) {
-    let issuing = Keypair::from_seed(&[1; 32]);
-    let keypair = Keypair::from_seed(&[seed; 32]);
+fn keypair(seed: u8) -> Keypair {
+    Keypair::from_seed(&[seed; 32])
+}
+
+fn blocks(bytes: usize) -> Arc<Blocks> {
+    let pool = Pool::new(bytes, (BYTES / bytes) as u32).unwrap();
+    let digests = (0..pool.slots()).map(|n| {
+        let mut slot = pool.writer(n, 1).unwrap();
+        slot.fill(n as u8);
+        SignedDigest::sign(&keypair(2), LIFE, key(n), ContentDigest::of(&slot))
+    });
+    Arc::new(Blocks { digests: digests.collect(), pool })
+}
+
+fn node(seed: u8, arm: &str, blocks: Arc<Blocks>) -> Arc<Transfer> {
+    let (issuing, keypair) = (keypair(1), keypair(seed));
     let (node, cluster) = (keypair.node(), cluster_of(&issuing.node()));
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
+    let now = UnixTime(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs());
     let hello = Hello {
         version: VERSION,
         version_min: VERSION_MIN,
         hash_version: HASH_VERSION,
         cluster,
         node,
-        incarnation: Incarnation { counter: 1, nonce: 1 },
-        cert: MemberCert::issue(&issuing, cluster, node, vec![], UnixTime(now.as_secs())),
-        contact: Contact { cluster: vec![], http: String::new(), site: String::new() },
+        incarnation: LIFE,
+        cert: MemberCert::issue(&issuing, cluster, node, vec![], now),
+        contact: Contact::default(),
     };
+    // `ARM:N` has N connections.
+    let connections = arm
+        .split_once(':')
+        .map_or(if arm == "quic" { 0 } else { 2 }, |(_, count)| count.parse().unwrap());
     let config = TransferConfig {
         listen: "127.0.0.1:0".parse().unwrap(),
-        udp,
+        udp: arm != "tls",
         keypair,
         hello,
-        trust: protocol::trust::Trust::new(cluster, issuing.node()),
         limits: Limits::default(),
         throttle_bytes_s: None,
+        // The script replaces the fields from here on for release 833b202.
+        trust: protocol::trust::Trust::new(cluster, issuing.node()),
+        bulk: transfer::BulkConfig { connections, plain: arm.starts_with("plain"), rdma: None },
+        workers: transfer::workers().unwrap(),
     };
-    (node, Transfer::bind(config, holder).unwrap())
+    Transfer::bind(config, blocks).unwrap()
 }
 
-fn holder() -> Arc<Holder> {
-    let keypair = Keypair::from_seed(&[2; 32]);
-    let pool = Pool::new(BLOCK, BLOCKS).unwrap();
-    let life = Incarnation { counter: 1, nonce: 1 };
-    let digests = (0..BLOCKS).map(|n| {
-        let mut slot = pool.writer(n, 1).unwrap();
-        slot.iter_mut().enumerate().for_each(|(i, byte)| *byte = (i as u32 * 31 + n) as u8);
-        SignedDigest::sign(&keypair, life, key(n), ContentDigest::of(&slot))
-    });
-    let digests = digests.collect();
-    Arc::new(Holder { pool, digests })
-}
-
-/// CPU seconds of this process so far, in ticks of 10 ms.
-fn cpu() -> f64 {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
-    (fields[11].parse::<f64>().unwrap() + fields[12].parse::<f64>().unwrap()) / 100.0
-}
-
-#[derive(Default)]
-struct Arm {
-    gb_s: Vec<f64>,
-    cpu_s: f64,
-}
-
-impl Arm {
-    async fn round(&mut self, work: impl Future<Output = ()>) {
-        let (begun, before) = (Instant::now(), cpu());
-        work.await;
-        let gb = f64::from(BLOCKS) * BLOCK as f64 / 1e9;
-        self.gb_s.push(gb / begun.elapsed().as_secs_f64());
-        self.cpu_s += (cpu() - before) / gb;
-    }
-
-    fn median(&mut self) -> f64 {
-        self.gb_s.sort_by(f64::total_cmp);
-        self.gb_s[self.gb_s.len() / 2]
-    }
-
-    fn print(&mut self, name: &str) -> f64 {
-        let (median, rounds) = (self.median(), self.gb_s.len());
-        let (low, high, cpu) = (self.gb_s[0], self.gb_s[rounds - 1], self.cpu_s / rounds as f64);
-        println!("{name:<24} {low:>5.2} {median:>5.2} {high:>5.2} GB/s   {cpu:.3} CPU s/GB");
-        median
-    }
-}
-
-async fn fetch(to: &Transfer, from: NodeId, addr: SocketAddr, pool: &Arc<Pool>, round: u32) {
-    let slot = |n| SlotRef { slot: SlotId(n), generation: Generation(round) };
+async fn fetch(to: &Transfer, addr: SocketAddr, pool: &Arc<Pool>) {
+    let blocks = (0..pool.slots())
+        .map(|n| (key(n), SlotRef { slot: SlotId(n), generation: Generation(1) }))
+        .collect();
     let op = FetchOp {
-        op: OpId(round.into()),
-        from,
-        blocks: (0..BLOCKS).map(|n| (key(n), slot(n))).collect(),
-        block_bytes: BLOCK as u64,
+        op: OpId(1),
+        from: keypair(2).node(),
+        blocks,
+        block_bytes: pool.slot_bytes() as u64,
         deadline: Time::ZERO,
     };
-    let (progress, _seen) = mpsc::channel(BLOCKS as usize);
-    let deadline = Instant::now() + Duration::from_secs(120);
-    let fetched = to.fetch(op, &[addr], Arc::clone(pool), deadline, progress).await;
+    let (progress, mut seen) = mpsc::channel(op.blocks.len());
+    // As in a node, a task hears of each block.
+    tokio::spawn(async move { while seen.recv().await.is_some() {} });
+    let fetched = to
+        .fetch(op, &[addr], Arc::clone(pool), Instant::now() + Duration::from_secs(60), progress)
+        .await;
     assert!(fetched.iter().all(|(_, fetched)| matches!(fetched, Fetched::Verified(..))));
 }
 
-async fn tcp(addr: SocketAddr, pool: &Arc<Pool>, round: u32, verify: Option<&[SignedDigest]>) {
-    let mut stream = TcpStream::connect(addr).await.unwrap();
-    for n in 0..BLOCKS {
-        let mut slot = pool.writer(n, round).unwrap();
-        stream.read_exact(&mut slot).await.unwrap();
-        assert!(verify.is_none_or(|digests| digests[n as usize].covers(&key(n), &slot)));
+/// Every second block from the one that a byte names, for each such byte.
+fn send_bare(mut stream: TcpStream, pool: &Arc<Pool>) {
+    let mut first = [0];
+    while stream.read_exact(&mut first).is_ok() {
+        for n in (first[0].into()..pool.slots()).step_by(2) {
+            stream.write_all(&pool.reader(n, 1).unwrap()).unwrap();
+        }
     }
 }
 
-#[tokio::main]
-async fn main() {
-    let rounds = std::env::args().filter_map(|arg| arg.parse().ok()).next().unwrap_or(5u32);
-    let holder = holder();
-    let (from, sender) = node(2, true, Arc::clone(&holder));
-    let (_, reader) = node(3, true, Arc::clone(&holder));
-    let (_, without_udp) = node(4, false, Arc::clone(&holder));
-    let addr = sender.local_addr().unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let tcp_addr = listener.local_addr().unwrap();
-    let source = Arc::clone(&holder.pool);
-    let server = tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            for n in 0..BLOCKS {
-                let slot = source.reader(n, 1).unwrap();
-                stream.write_all(&slot).await.unwrap();
+fn receive_bare(mut stream: &TcpStream, first: u8, blocks: &Blocks) {
+    stream.write_all(&[first]).unwrap();
+    for n in (first.into()..blocks.pool.slots()).step_by(2) {
+        let mut hasher = blake3::Hasher::new();
+        for piece in blocks.pool.writer(n, 1).unwrap().chunks_mut(PIECE) {
+            stream.read_exact(piece).unwrap();
+            hasher.update(piece);
+        }
+        assert_eq!(hasher.finalize(), blocks.digests[n as usize].digest.0);
+    }
+}
+
+/// Encrypts and decrypts as many bytes, all in the cache.
+fn cipher() {
+    let (key, mut piece) =
+        (LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &[1; 16]).unwrap()), vec![1; PIECE]);
+    let nonce = || Nonce::assume_unique_for_key([0; 12]);
+    for _ in 0..BYTES / PIECE {
+        let tag = key.seal_in_place_separate_tag(nonce(), Aad::empty(), &mut piece).unwrap();
+        key.open_in_place_separate_tag(nonce(), Aad::empty(), tag, &mut piece, 0..).unwrap();
+    }
+}
+
+fn each_line(mut work: impl FnMut()) {
+    for _ in std::io::stdin().lines() {
+        work();
+        println!("done");
+    }
+}
+
+fn main() {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [arm, mib, port @ ..] = &arguments[..] else {
+        return eprintln!("run `./dev bench transfer`");
+    };
+    let blocks = blocks(mib.parse::<usize>().unwrap() << 20);
+    let holder = port.first().map(|port| SocketAddr::from(([127, 0, 0, 1], port.parse().unwrap())));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+    match (arm.as_str(), holder) {
+        ("bare" | "cipher", None) => {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            println!("{}", listener.local_addr().unwrap().port());
+            for stream in listener.incoming() {
+                let pool = Arc::clone(&blocks.pool);
+                std::thread::spawn(move || send_bare(stream.unwrap(), &pool));
             }
         }
-    });
-    let pool = Pool::new(BLOCK, BLOCKS).unwrap();
-    fetch(&reader, from, addr, &pool, 1).await; // also probes the MTU
-    fetch(&without_udp, from, addr, &pool, 2).await;
-    tcp(tcp_addr, &pool, 3, None).await;
-    let (mut over_quic, mut over_tls) = (Arm::default(), Arm::default());
-    let (mut over_tcp, mut checked) = (Arm::default(), Arm::default());
-    for round in 1..=rounds {
-        let first = round * 4;
-        over_quic.round(fetch(&reader, from, addr, &pool, first)).await;
-        over_tls.round(fetch(&without_udp, from, addr, &pool, first + 1)).await;
-        over_tcp.round(tcp(tcp_addr, &pool, first + 2, None)).await;
-        let digests = Some(holder.digests.as_slice());
-        checked.round(tcp(tcp_addr, &pool, first + 3, digests)).await;
+        ("bare", Some(holder)) => {
+            // Threads that stay, so that their CPU time can be read.
+            let (gate, blocks) = (&std::sync::Barrier::new(2), &*blocks);
+            let [first, second] = [(); 2].map(|()| TcpStream::connect(holder).unwrap());
+            let half = |stream: &TcpStream, number| {
+                gate.wait();
+                receive_bare(stream, number, blocks);
+                gate.wait();
+            };
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    loop {
+                        half(&second, 1);
+                    }
+                });
+                each_line(|| half(&first, 0));
+                std::process::exit(0)
+            });
+        }
+        ("cipher", Some(_)) => each_line(cipher),
+        (arm, None) => {
+            let node = node(2, arm, blocks);
+            println!("{}", node.local_addr().unwrap().port());
+            each_line(|| ());
+        }
+        (arm, Some(holder)) => {
+            let node = node(3, arm, Arc::clone(&blocks));
+            each_line(|| runtime.block_on(fetch(&node, holder, &blocks.pool)));
+        }
     }
-    println!("{BLOCKS} blocks of 1 MiB over loopback, {rounds} rounds: lowest, median, highest");
-    let quic = over_quic.print("QUIC, verified");
-    let tls = over_tls.print("TLS-TCP, verified");
-    let tcp = over_tcp.print("tokio TCP, plain");
-    let checked = checked.print("tokio TCP, verified");
-    println!("QUIC / TCP plain {:.2}, QUIC / TCP verified {:.2}", quic / tcp, quic / checked);
-    println!("TLS-TCP / QUIC {:.2}", tls / quic);
-    server.abort();
 }

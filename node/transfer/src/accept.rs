@@ -86,6 +86,7 @@ async fn handshake(
         Alpn::Join | Alpn::Rejoin => {
             strangers::answer_over_quic(&inner, &connection, alpn, peer).await;
         }
+        Alpn::Bulk => connection.close(CLOSE_MALFORMED, b"this protocol needs TCP"),
         Alpn::Serve | Alpn::Blocks | Alpn::Blobs | Alpn::Kv => {
             member(inner, connection, alpn, peer).await;
         }

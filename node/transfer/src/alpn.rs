@@ -7,6 +7,8 @@ pub enum Alpn {
     Serve,
     /// Blocks, between members.
     Blocks,
+    /// Blocks on a TCP connection of their own, between members.
+    Bulk,
     /// Bytes named by their content, between members.
     Blobs,
     /// Orders for the block manager, purges and usage, between members.
@@ -19,14 +21,15 @@ pub enum Alpn {
 
 impl Alpn {
     /// All, in the order in which the server prefers them.
-    pub const ALL: [Self; 6] =
-        [Self::Serve, Self::Blocks, Self::Blobs, Self::Kv, Self::Join, Self::Rejoin];
+    pub const ALL: [Self; 7] =
+        [Self::Serve, Self::Blocks, Self::Bulk, Self::Blobs, Self::Kv, Self::Join, Self::Rejoin];
 
     /// The name on the wire.
     pub const fn name(self) -> &'static [u8] {
         match self {
             Self::Serve => b"dn-serve/1",
             Self::Blocks => b"dn-blocks/1",
+            Self::Bulk => b"dn-bulk/1",
             Self::Blobs => b"dn-blobs/1",
             Self::Kv => b"dn-kv/1",
             Self::Join => b"dn-join/1",

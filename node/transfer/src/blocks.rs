@@ -11,14 +11,35 @@ use bytes::Bytes;
 use kernels::SlotReader;
 use protocol::id::NodeId;
 use protocol::wire::blocks::{BLOCKS_MAX, BlockHead, BlocksRequest};
+use protocol::wire::bulk::PROBE;
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Longest request in bytes.
-pub(crate) const REQUEST_MAX: usize = BLOCKS_MAX * 64;
+const REQUEST_MAX: usize = BLOCKS_MAX * 64;
 /// A reader cannot ask for more time than this, in milliseconds.
 const WITHIN_MAX_MS: u32 = 60_000;
+
+/// How long the reader waits.
+pub(crate) fn within(request: &BlocksRequest) -> Duration {
+    Duration::from_millis(request.within_ms.min(WITHIN_MAX_MS).into())
+}
+
+/// One answer for each key.
+pub(crate) async fn read(
+    inner: &Inner,
+    peer: NodeId,
+    request: BlocksRequest,
+) -> Vec<Option<ReadBlock>> {
+    if request.keys.iter().all(|key| *key == PROBE) {
+        return request.keys.iter().map(|_| inner.probe.block()).collect();
+    }
+    let keys = request.keys.len();
+    let mut found = inner.host.read_blocks(peer, request).await;
+    found.resize_with(keys, || None);
+    found
+}
 
 /// Answers one request of a member.
 pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, version: u16, stream: &mut Stream) {
@@ -35,7 +56,7 @@ pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, version: u16, strea
         let _ = frame::write(send, &BlockHead::Busy).await;
         return send.finish().await;
     };
-    let within = Duration::from_millis(request.within_ms.min(WITHIN_MAX_MS).into());
+    let within = self::within(&request);
     let gone = reader_gone(send, recv);
     if !asked::sent(within, gone, send_blocks(inner, peer, version, request, send)).await {
         // Also lets go of the slots whose bytes still wait to be sent.
@@ -51,9 +72,7 @@ async fn send_blocks(
     request: BlocksRequest,
     send: &mut Sender,
 ) -> Result<(), FrameError> {
-    let keys = request.keys.len();
-    let found = inner.host.read_blocks(peer, request).await;
-    for block in found.into_iter().chain(std::iter::repeat_with(|| None)).take(keys) {
+    for block in read(inner, peer, request).await {
         match block {
             None => frame::write(send, &BlockHead::Absent).await?,
             Some(block) => send_block(inner, block, version, send).await?,
@@ -84,8 +103,7 @@ pub(crate) async fn send_paced(
     mut bytes: Bytes,
     send: &mut Sender,
 ) -> Result<(), FrameError> {
-    let throttle = inner.throttle.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
-    let Some(throttle) = throttle else {
+    let Some(throttle) = inner.throttle() else {
         return send.send(bytes).await;
     };
     while !bytes.is_empty() {

@@ -3,7 +3,7 @@
 use protocol::sign::Keypair;
 use protocol::trust::Trust;
 use protocol::wire::handshake::Hello;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// What an endpoint is made of.
@@ -27,6 +27,32 @@ pub struct TransferConfig {
     /// as fast as the path allows. For links shared with other traffic, and for tests and
     /// demonstrations of slow peers.
     pub throttle_bytes_s: Option<u64>,
+    /// The connections that carry only blocks.
+    pub bulk: BulkConfig,
+    /// Where block bytes are moved and verified; see [`crate::workers`].
+    pub workers: tokio::runtime::Handle,
+}
+
+/// Settings of the bulk connections. Unencrypted bytes go only between two nodes of one site that both allow them.
+#[derive(Clone, Debug, Default)]
+pub struct BulkConfig {
+    /// Most connections to one holder. Without any, blocks go on streams.
+    pub connections: usize,
+    /// Block bytes may go unencrypted over TCP.
+    pub plain: bool,
+    /// Block bytes may go by RDMA.
+    pub rdma: Option<RdmaConfig>,
+}
+
+/// Which RDMA ports are used, and how.
+#[derive(Clone, Debug, Default)]
+pub struct RdmaConfig {
+    /// Cards, `card:port`s or addresses; empty for all active ports.
+    pub devices: Vec<String>,
+    /// The node's own addresses, which are preferred to others of the same port.
+    pub addresses: Vec<IpAddr>,
+    /// Of its packets, for the network's flow control.
+    pub traffic_class: u8,
 }
 
 /// Bounds of an endpoint.

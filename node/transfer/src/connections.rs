@@ -190,7 +190,7 @@ fn tls_pool(
     Ok(Some(inner.connections.pool(inner, node, alpn)))
 }
 
-fn capped(addrs: &[SocketAddr]) -> Vec<SocketAddr> {
+pub(crate) fn capped(addrs: &[SocketAddr]) -> Vec<SocketAddr> {
     addrs.iter().copied().take(ADDRESSES_MAX).collect()
 }
 

@@ -30,6 +30,9 @@ pub enum TransferError {
     /// The identity cannot be made into a TLS certificate.
     #[error("the node's key cannot be used for TLS: {0}")]
     Identity(String),
+    /// The system gives no memory or no thread.
+    #[error("cannot set up the transfer of blocks: {0}")]
+    Resources(std::io::Error),
     /// Nobody told where the peer is.
     #[error("no address of {0:?} is known")]
     NoAddress(NodeId),

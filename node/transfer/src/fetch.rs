@@ -1,57 +1,49 @@
-//! `dn-blocks/1`, the reader's side: blocks of one peer into DRAM slots, each verified before it
-//! is reported.
+//! Blocks of one holder into DRAM slots, each verified before it is reported.
+//!
+//! A fetch hands batches of its blocks, in order, to whichever bulk connection is free. While there is none, they
+//! go on a stream: so no fetch waits for a connection, and one that fails costs only its batch.
 
-use crate::alpn::Alpn;
-use crate::blocks::REQUEST_MAX;
+pub(crate) mod job;
+mod stream;
+
+use crate::bulk::dial;
+use crate::bulk::read::{self, Failure};
 use crate::clock;
-use crate::connections::{self, Open};
 use crate::error::TransferError;
-use crate::frame::{self, FrameError, FrameReader};
-use crate::serve::STREAM_CANCELLED;
-use crate::stream::Receiver;
-use crate::transfer::Inner;
-use kernels::Pool;
-use protocol::block::{BlockKey, Claim, SignedDigest, SlotRef};
-use protocol::op::{FetchOp, Fetched};
-use protocol::wire::blocks::{BLOCKS_MAX, BlockHead, BlocksRequest};
+use crate::frame::FrameError;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use job::Job;
+use protocol::block::BlockKey;
+use protocol::op::Fetched;
+use protocol::wire::blocks::BLOCKS_MAX;
+use protocol::wire::bulk::BATCH_MAX;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
-
-/// Longest head of a block in bytes.
-const HEAD_MAX: usize = 4096;
 
 /// A peer that says nothing until the deadline has failed only if it had at least this long.
 const PATIENCE: Duration = Duration::from_millis(250);
-
-/// One fetch in progress.
-struct Fetch<'a> {
-    inner: &'a Arc<Inner>,
-    op: &'a FetchOp,
-    pool: &'a Arc<Pool>,
-    deadline: Instant,
-    progress: &'a mpsc::Sender<(usize, Fetched)>,
-    results: Vec<Option<Fetched>>,
-    /// Bytes that arrived and were right.
-    bytes: u64,
-    /// When the request went out, and the path's round trip then.
-    asked: Option<(Instant, Duration)>,
-    /// Whether anything came back.
-    heard: bool,
-    /// Whether the peer sent something wrong.
-    lied: bool,
-}
+/// The smallest batch, and the bytes for which one more connection is made.
+const BATCH_BYTES_MIN: u64 = 1 << 20;
+/// The largest batch for each millisecond of round trip. Larger ones would delay the first blocks and other
+/// fetches, and smaller ones leave a connection idle between them.
+const BATCH_BYTES: u64 = 8 << 20;
+/// After so many bulk connections beyond those that it began with have failed, a fetch keeps to the stream.
+const FAILURES_MAX: usize = 2;
 
 /// Why a fetch ends before its last block.
-enum Stop {
-    /// No connection; the path has been marked by whoever tried.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Stop {
+    /// The path has been marked by whoever tried.
+    #[error("{0}")]
     Unreached(TransferError),
-    /// The peer is over its limits.
+    #[error("the peer is over its limits")]
     Busy,
-    /// What the peer sends makes no sense.
+    #[error("the peer's answer makes no sense")]
     Nonsense,
-    /// The stream or the connection broke.
+    #[error("{0}")]
     Lost(FrameError),
 }
 
@@ -64,165 +56,120 @@ impl From<FrameError> for Stop {
     }
 }
 
-/// See [`crate::Transfer::fetch`].
-pub(crate) async fn fetch(
-    inner: &Arc<Inner>,
-    op: &FetchOp,
-    addrs: &[SocketAddr],
-    pool: &Arc<Pool>,
-    deadline: Instant,
-    progress: &mpsc::Sender<(usize, Fetched)>,
-) -> Vec<(BlockKey, Fetched)> {
-    let begun = clock::now();
-    let results = vec![None; op.blocks.len()];
-    let mut fetch = Fetch {
-        inner,
-        op,
-        pool,
-        deadline,
-        progress,
-        results,
-        bytes: 0,
-        asked: None,
-        heard: false,
-        lied: false,
-    };
-    if inner.paths.admit(&op.from, begun).is_ok() {
-        let outcome = tokio::time::timeout_at(deadline.into(), fetch.run(addrs)).await;
-        fetch.mark_path(outcome.ok(), begun);
-    }
-    let results = fetch.results.into_iter().map(|result| result.unwrap_or(Fetched::Failed));
-    op.blocks.iter().map(|(key, _)| *key).zip(results).collect()
+/// How a batch ended.
+enum Ended {
+    Stream(Result<(), Stop>),
+    Bulk(Result<(), Failure>),
 }
 
-impl Fetch<'_> {
-    /// Asks for all blocks, in as few requests as the protocol allows.
-    async fn run(&mut self, addrs: &[SocketAddr]) -> Result<(), Stop> {
-        let op = self.op;
-        for (n, blocks) in op.blocks.chunks(BLOCKS_MAX).enumerate() {
-            let keys = blocks.iter().map(|(key, _)| *key).collect();
-            let mut open = self.ask(keys, addrs).await?;
-            let outcome = self.blocks(&mut open, n * BLOCKS_MAX, blocks).await;
-            if outcome.is_err() {
-                open.stream.recv.stop(STREAM_CANCELLED);
-            } else {
-                open.give_back(self.inner.limits.connect).await;
-            }
-            outcome?;
+/// See [`crate::Transfer::fetch`].
+pub(crate) async fn fetch(job: &Arc<Job>, addrs: &[SocketAddr]) -> Vec<(BlockKey, Fetched)> {
+    let begun = clock::now();
+    if job.inner.paths.admit(&job.op.from, begun).is_ok() {
+        let outcome = tokio::time::timeout_at(job.deadline.into(), run(job, addrs)).await;
+        mark_path(job, outcome.ok(), begun);
+    }
+    let results = std::mem::take(&mut job.seen().results);
+    let results = results.into_iter().map(|result| result.unwrap_or(Fetched::Failed));
+    job.op.blocks.iter().map(|(key, _)| *key).zip(results).collect()
+}
+
+/// Returns when each block has been reported.
+pub(crate) async fn run(job: &Arc<Job>, addrs: &[SocketAddr]) -> Result<(), Stop> {
+    let (inner, node, block_bytes) = (&job.inner, job.op.from, job.op.block_bytes.max(1));
+    if !inner.host.is_member(&node) {
+        return Err(Stop::Unreached(TransferError::NotMember(node)));
+    }
+    let (pool, mut left) = (inner.bulk_pools.of(node), BTreeSet::from_iter(0..job.op.blocks.len()));
+    let bytes = block_bytes.saturating_mul(left.len() as u64);
+    let wanted = ((bytes / BATCH_BYTES_MIN) as usize).min(left.len()).min(inner.bulk.connections);
+    let largest =
+        BATCH_BYTES * inner.paths.rtt(&node).map_or(1, |rtt| rtt.as_millis().max(1) as u64);
+    let blocks = |bytes: u64| (bytes / block_bytes).max(1) as usize;
+    let batch_blocks =
+        blocks((bytes / wanted.max(1) as u64).clamp(BATCH_BYTES_MIN, largest)).min(BATCH_MAX);
+    let take = |left: &mut BTreeSet<usize>, count| {
+        Vec::from_iter(std::iter::from_fn(|| left.pop_first()).take(count))
+    };
+
+    let (mut changes, mut running, mut turn) =
+        (pool.state.subscribe(), FuturesUnordered::new(), None);
+    let (mut streams, mut busy, mut stream_blocks) = (false, false, blocks(BATCH_BYTES_MIN));
+    let mut failures_left = changes.borrow().open + FAILURES_MAX;
+    while !(left.is_empty() && running.is_empty()) {
+        let bulk = !left.is_empty() && failures_left > 0;
+        if bulk {
+            dial::grow(inner, &pool, addrs, wanted);
         }
-        Ok(())
-    }
-
-    /// Receives the blocks of one request, of which the first has place `first` in the operation.
-    async fn blocks(
-        &mut self,
-        open: &mut Open,
-        first: usize,
-        blocks: &[(BlockKey, SlotRef)],
-    ) -> Result<(), Stop> {
-        let mut reader = FrameReader::new(&mut open.stream.recv);
-        for (at, (key, slot)) in blocks.iter().enumerate() {
-            match self.block(&mut reader, key, *slot).await {
-                Ok(fetched) => self.report(first + at, fetched).await,
-                Err(Stop::Nonsense) => {
-                    self.report(first + at, Fetched::Corrupt).await;
-                    return Err(Stop::Nonsense);
-                }
-                Err(stop) => return Err(stop),
-            }
-        }
-        Ok(())
-    }
-
-    async fn ask(&mut self, keys: Vec<BlockKey>, addrs: &[SocketAddr]) -> Result<Open, Stop> {
-        let mut open = connections::open(self.inner, self.op.from, Alpn::Blocks, addrs)
-            .await
-            .map_err(Stop::Unreached)?;
-        let left = self.deadline.saturating_duration_since(clock::now()).as_millis();
-        let within_ms = u32::try_from(left).unwrap_or(u32::MAX).max(1);
-        let request = BlocksRequest { keys, within_ms };
-        debug_assert!(protocol::wire::encode(&request).is_ok_and(|b| b.len() <= REQUEST_MAX));
-        frame::write(&mut open.stream.send, &request).await?;
-        open.stream.send.finish().await;
-        self.asked.get_or_insert((clock::now(), open.link.rtt()));
-        Ok(open)
-    }
-
-    /// Receives one block.
-    async fn block(
-        &mut self,
-        reader: &mut FrameReader<&mut Receiver>,
-        key: &BlockKey,
-        slot: SlotRef,
-    ) -> Result<Fetched, Stop> {
-        let head = reader.frame::<BlockHead>(HEAD_MAX).await?;
-        self.heard = true;
-        if head == BlockHead::Busy {
+        let state = *changes.borrow_and_update();
+        let (open, coming) = (bulk && state.open > 0, bulk && state.dialling);
+        if state.closed {
+            return Err(Stop::Lost(FrameError::Lost("disconnected".into())));
+        } else if busy && !open && !coming && running.is_empty() {
             return Err(Stop::Busy);
+        } else if !(open || streams || busy || left.is_empty()) {
+            // The batches grow, because the connections may never come.
+            let places = take(&mut left, if coming { stream_blocks } else { BLOCKS_MAX });
+            (streams, stream_blocks) = (true, (stream_blocks * 2).min(BLOCKS_MAX));
+            running.push(
+                stream::batch(job, addrs, places.clone())
+                    .map(|it| (Ended::Stream(it), places))
+                    .boxed(),
+            );
+            continue;
         }
-        let Some((digest, length, claims)) = head.block() else { return Ok(Fetched::Absent) };
-        if length != self.op.block_bytes {
-            return Err(Stop::Nonsense);
-        }
-        let Ok(mut writer) = self.pool.writer(slot.slot.0, slot.generation.0) else {
-            // The lease has ended meanwhile; the blocks after this one may still be wanted.
-            reader.skip(length).await?;
-            return Ok(Fetched::Failed);
-        };
-        let Some(place) = usize::try_from(length).ok().and_then(|n| writer.get_mut(..n)) else {
-            reader.skip(length).await?;
-            return Ok(Fetched::Failed);
-        };
-        reader.read_exact(place).await?;
-        Ok(self.verify(digest, claims, key, place))
-    }
-
-    fn verify(
-        &mut self,
-        digest: Box<SignedDigest>,
-        claims: Vec<Claim>,
-        key: &BlockKey,
-        bytes: &[u8],
-    ) -> Fetched {
-        if !digest.covers(key, bytes) {
-            tracing::warn!("{:?} sent a corrupt block", self.op.from);
-            self.lied = true;
-            return Fetched::Corrupt;
-        }
-        if !self.inner.host.is_producer(&digest.producer) {
-            // Not the sender's lie: it may not know yet that the producer has left.
-            tracing::info!("discarded a block produced by non-member {:?}", digest.producer);
-            return Fetched::Corrupt;
-        }
-        self.bytes += bytes.len() as u64;
-        Fetched::Verified(digest, claims)
-    }
-
-    async fn report(&mut self, at: usize, fetched: Fetched) {
-        if let Some(place) = self.results.get_mut(at) {
-            *place = Some(fetched.clone());
-        }
-        let _ = self.progress.send((at, fetched)).await;
-    }
-
-    /// Notes what the fetch says about the path. `outcome` is `None` after the deadline.
-    fn mark_path(&self, outcome: Option<Result<(), Stop>>, begun: Instant) {
-        let (paths, node, now) = (&self.inner.paths, &self.op.from, clock::now());
-        let lied = self.lied || matches!(outcome, Some(Err(Stop::Nonsense)));
-        let silent = !self.heard && now.saturating_duration_since(begun) >= PATIENCE;
-        match (&outcome, self.asked) {
-            _ if lied => paths.sent_corrupt(node, now),
-            (Some(Err(Stop::Unreached(e))), _) => tracing::debug!("block fetch failed: {e}"),
-            (Some(Err(Stop::Lost(e))), _) => {
-                tracing::info!("block fetch from {node:?} failed: {e}");
-                paths.failed(node, now);
+        // A fetch keeps its place in the pool's queue only while it has blocks to give.
+        turn = open.then(|| turn.take().unwrap_or_else(|| Box::pin(pool.take())));
+        tokio::select! {
+            biased;
+            Some((ended, places)) = running.next() => {
+                match ended {
+                    Ended::Stream(Ok(())) => streams = false,
+                    Ended::Stream(Err(Stop::Busy)) => (streams, busy) = (false, true),
+                    Ended::Stream(Err(stop)) => return Err(stop),
+                    Ended::Bulk(Ok(())) => {}
+                    Ended::Bulk(Err(Failure::Nonsense)) => return Err(Stop::Nonsense),
+                    Ended::Bulk(Err(failure)) => {
+                        tracing::debug!("a bulk connection to {node:?} failed: {failure}");
+                        failures_left = failures_left.saturating_sub(1);
+                    }
+                }
+                let results = &job.seen().results;
+                left.extend(places.into_iter().filter(|at| results.get(*at).is_some_and(Option::is_none)));
             }
-            (None, Some(_)) if silent => paths.failed(node, now),
-            (_, Some((asked, rtt))) if self.heard => {
-                paths.answered(node, rtt);
-                paths.fetched(node, self.bytes, now.saturating_duration_since(asked), rtt);
+            Some(connection) = async { Some(turn.as_mut()?.await) } => {
+                let places = take(&mut left, batch_blocks);
+                let batch = read::batch(connection, Arc::clone(&pool), Arc::clone(job), places.clone());
+                running.push(batch.map(|it| (Ended::Bulk(it), places)).boxed());
+                turn = None;
             }
-            _ => {}
+            _ = changes.changed() => {}
         }
+    }
+    Ok(())
+}
+
+/// Notes what the fetch says about the path. `outcome` is `None` after the deadline.
+fn mark_path(job: &Job, outcome: Option<Result<(), Stop>>, begun: Instant) {
+    let (paths, node, now, seen) = (&job.inner.paths, &job.op.from, clock::now(), job.seen());
+    let lied = seen.lied || matches!(outcome, Some(Err(Stop::Nonsense)));
+    let silent = !seen.heard && now.saturating_duration_since(begun) >= PATIENCE;
+    match (&outcome, seen.asked) {
+        _ if lied => paths.sent_corrupt(node, now),
+        (Some(Err(Stop::Unreached(e))), _) => tracing::debug!("block fetch failed: {e}"),
+        (Some(Err(Stop::Lost(e))), _) => {
+            tracing::info!("block fetch from {node:?} failed: {e}");
+            paths.failed(node, now);
+        }
+        (None, Some(_)) if silent => {
+            job.inner.bulk_pools.of(*node).clear();
+            paths.failed(node, now);
+        }
+        (_, Some(asked)) if seen.heard => {
+            let rtt = seen.rtt.or(paths.rtt(node)).unwrap_or_default();
+            paths.answered(node, rtt);
+            paths.fetched(node, seen.bytes, now.saturating_duration_since(asked), rtt);
+        }
+        _ => {}
     }
 }

@@ -20,10 +20,13 @@ pub(crate) const CLOSE_HELLO: VarInt = VarInt::from_u32(2);
 /// How long a server waits until its Hello has arrived before it closes on a mismatch.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// The wall clock, for the validity of certificates only.
+/// The wall clock, for the validity of certificates and for comparing clocks only.
+pub(crate) fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
 pub(crate) fn unix_now() -> UnixTime {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    UnixTime(since.map(|d| d.as_secs()).unwrap_or_default())
+    UnixTime(unix_ms() / 1000)
 }
 
 /// Says Hello as the one who connected, and checks the answer.
@@ -124,7 +127,13 @@ pub(crate) async fn as_server(
     checked
 }
 
-fn check(inner: &Inner, ours: &Hello, theirs: &Hello, node: NodeId) -> Result<u16, TransferError> {
+/// The agreed wire version, if `theirs` is the Hello of `node` and that may be a member.
+pub(crate) fn check(
+    inner: &Inner,
+    ours: &Hello,
+    theirs: &Hello,
+    node: NodeId,
+) -> Result<u16, TransferError> {
     let version =
         ours.agree(theirs).map_err(|mismatch| TransferError::Mismatch { node, mismatch })?;
     let (cert, trust) = (&theirs.cert, inner.trust.borrow());

@@ -1,8 +1,9 @@
 //! Bytes between nodes: streams of placed requests, blocks between regions, and the join, over QUIC
-//! on one UDP port; where UDP is blocked, over TLS on the TCP port of the next number.
+//! on one UDP port; where UDP is blocked, over TLS on the TCP port of the next number. Large
+//! fetches have TCP connections of their own at that port, and RDMA beside them.
 //!
 //! * [`Transfer`] is the node's endpoint. It answers several protocols, told apart by ALPN:
-//!   `dn-serve/1` (a placed prompt out, its stream back), `dn-blocks/1` (blocks out of DRAM slots),
+//!   `dn-serve/1` (a placed prompt out, its stream back), `dn-blocks/1` and `dn-bulk/1` (blocks out of DRAM slots),
 //!   `dn-blobs/1` (model cards), `dn-join/1` (a stranger with a token) and `dn-rejoin/1` (one with a
 //!   certificate).
 //! * [`Host`] is what the node supplies: who is a member, and the answers.
@@ -19,6 +20,7 @@ mod alpn;
 mod asked;
 mod blobs;
 mod blocks;
+mod bulk;
 mod calls;
 mod clock;
 mod config;
@@ -32,7 +34,9 @@ mod hello;
 mod host;
 mod join;
 mod paths;
+mod probe;
 mod quic;
+mod rdma;
 mod repoll;
 mod serve;
 mod sockets;
@@ -42,12 +46,16 @@ mod tcp;
 mod throttle;
 mod tls;
 mod transfer;
+mod workers;
 
 pub use alpn::Alpn;
-pub use config::{Limits, TransferConfig};
+pub use bulk::{BulkStats, Carrier};
+pub use config::{BulkConfig, Limits, RdmaConfig, TransferConfig};
 pub use error::{JoinError, TransferError};
 pub use host::{Host, ReadBlock};
 pub use join::{join, join_over, join_within, rejoin};
 pub use paths::{PathStats, Via};
+pub use rdma::rdma_ports;
 pub use sockets::{BoxPipe, Pipe, Sockets, Tcp, tls_addr};
 pub use transfer::Transfer;
+pub use workers::workers;

@@ -1,5 +1,6 @@
 //! What is known of the path to each peer: measured rates, failures, quarantine.
 
+use crate::bulk::BulkStats;
 use crate::config::Limits;
 use protocol::id::NodeId;
 use std::collections::BTreeMap;
@@ -63,6 +64,8 @@ pub struct PathStats {
     pub corrupt: u64,
     /// Milliseconds until the next probe of a peer in quarantine.
     pub quarantined_ms: Option<u64>,
+    /// Its bulk connections; `None` before the first was wanted.
+    pub bulk: Option<BulkStats>,
 }
 
 /// All paths from here.
@@ -93,7 +96,7 @@ struct Path {
     udp_probes: u32,
 }
 
-fn doubled(first: Duration, times: u32, longest: Duration) -> Duration {
+pub(crate) fn doubled(first: Duration, times: u32, longest: Duration) -> Duration {
     let factor = 1u32.checked_shl(times).unwrap_or(u32::MAX);
     first.saturating_mul(factor).min(longest)
 }
@@ -129,6 +132,10 @@ impl Paths {
             }
             None => Ok(()),
         })
+    }
+
+    pub(crate) fn rtt(&self, node: &NodeId) -> Option<Duration> {
+        self.with(node, |path| path.rtt)
     }
 
     /// Failures since start.
@@ -235,6 +242,7 @@ impl Paths {
         let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
         let stats = paths.iter().map(|(node, path)| PathStats {
             node: *node,
+            bulk: None,
             via: path.via,
             udp_blocked: path.udp_blocked,
             rtt_ms: path.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),

@@ -8,6 +8,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -18,9 +19,18 @@ use tokio::net::{TcpListener, TcpStream};
 const PORT_TRIES: usize = 32;
 
 /// A TCP connection.
-pub trait Pipe: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Pipe: AsyncRead + AsyncWrite + Send + Unpin {
+    /// The same connection, whose events wake the caller's runtime; `None` if they do that anyway.
+    fn move_here(&self) -> io::Result<Option<BoxPipe>> {
+        Ok(None)
+    }
+}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Pipe for T {}
+impl Pipe for TcpStream {
+    fn move_here(&self) -> io::Result<Option<BoxPipe>> {
+        Ok(Some(Box::new(Self::from_std(self.as_fd().try_clone_to_owned()?.into())?)))
+    }
+}
 
 /// A TCP connection of any kind.
 pub type BoxPipe = Box<dyn Pipe>;

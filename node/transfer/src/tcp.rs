@@ -1,6 +1,6 @@
 //! The TLS-TCP path, for peers behind a UDP block: the same certificates, protocols and frames as
 //! on QUIC, on the next port number. One connection carries one stream at a time; connections that
-//! fall idle are kept for the next one.
+//! fall idle are kept for the next one. [`bulk`] connections begin at the same port.
 
 use crate::alpn::Alpn;
 use crate::error::TransferError;
@@ -8,7 +8,7 @@ use crate::sockets::{BoxPipe, tls_addr};
 use crate::stream::{Receiver, Sender, Stream};
 use crate::tls::{self, Identity, Rule, SERVER_NAME};
 use crate::transfer::Inner;
-use crate::{blobs, blocks, clock, hello, serve, strangers};
+use crate::{blobs, blocks, bulk, clock, hello, serve, strangers};
 use protocol::id::NodeId;
 use protocol::wire::join::EXPORTER_LABEL;
 use rustls::pki_types::ServerName;
@@ -20,6 +20,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use zeroize::Zeroizing;
 
 pub(crate) mod pool;
 pub(crate) mod session;
@@ -33,6 +34,9 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
 pub(crate) const KEPT_BY_SERVER: u32 = 4;
 pub(crate) const KEPT_BY_CLIENT: u32 = 2;
 
+/// Names the keying material of a bulk connection.
+const BULK_LABEL: &[u8] = b"EXPORTER-dynamo-node-bulk";
+
 /// A TLS session whose peer is known.
 pub(crate) struct Opened {
     stream: TlsStream<BoxPipe>,
@@ -43,22 +47,35 @@ pub(crate) struct Opened {
     pub(crate) exporter: [u8; 32],
 }
 
+fn export(stream: &TlsStream<BoxPipe>, label: &[u8]) -> Result<[u8; 32], String> {
+    let exported = match stream {
+        TlsStream::Client(stream) => {
+            stream.get_ref().1.export_keying_material([0; 32], label, Some(b""))
+        }
+        TlsStream::Server(stream) => {
+            stream.get_ref().1.export_keying_material([0; 32], label, Some(b""))
+        }
+    };
+    exported.map_err(|e| format!("the TLS session has no exporter: {e}"))
+}
+
 impl Opened {
     fn new(stream: TlsStream<BoxPipe>) -> Result<Self, String> {
         let (_, session) = stream.get_ref();
         let chain = session.peer_certificates().and_then(|chain| chain.first());
         let peer = chain.and_then(tls::node_of).ok_or("the peer presented no key")?;
         let alpn = session.alpn_protocol().and_then(Alpn::from_name);
-        let exported = match &stream {
-            TlsStream::Client(stream) => {
-                stream.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, Some(b""))
-            }
-            TlsStream::Server(stream) => {
-                stream.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, Some(b""))
-            }
-        };
-        let exporter = exported.map_err(|e| format!("the TLS session has no exporter: {e}"))?;
-        Ok(Self { stream, peer, alpn, exporter })
+        Ok(Self { exporter: export(&stream, EXPORTER_LABEL)?, stream, peer, alpn })
+    }
+
+    /// Leaves TLS: the bare connection, and a secret that only its two ends know. The server must send the first
+    /// bytes on it, so that neither end's TLS has read ahead.
+    pub(crate) fn into_pipe(self) -> Result<(BoxPipe, Zeroizing<[u8; 32]>), String> {
+        let secret = Zeroizing::new(export(&self.stream, BULK_LABEL)?);
+        match self.stream {
+            TlsStream::Client(stream) => Ok((stream.into_inner().0, secret)),
+            TlsStream::Server(stream) => Ok((stream.into_inner().0, secret)),
+        }
     }
 
     /// Its streams.
@@ -88,7 +105,8 @@ pub(crate) async fn connect(
 /// Accepts connections until the endpoint closes; their tasks end with it.
 pub(crate) async fn run(inner: Arc<Inner>, mut down: watch::Receiver<bool>) {
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    let mut connections = JoinSet::new();
+    let (mut connections, swept) = (JoinSet::new(), Arc::clone(&inner));
+    connections.spawn(async move { swept.bulk_pools.sweep().await });
     loop {
         let accepted = tokio::select! {
             biased;
@@ -150,6 +168,9 @@ async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr
     let Some(_credit) = inner.tcp_credits.take(peer) else {
         return tracing::info!("rejected {peer:?}: it has too many TCP connections open");
     };
+    if alpn == Alpn::Bulk {
+        return bulk::serve::serve(inner, opened).await;
+    }
     let mut stream = opened.split(&Cut::never());
     let version = match hello::as_server(inner, &mut stream, peer).await {
         Ok(version) => version,

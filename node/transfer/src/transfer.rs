@@ -3,15 +3,18 @@
 use crate::accept::{self, CLOSE_DOWN};
 use crate::alpn::Alpn;
 use crate::blobs;
+use crate::bulk::{self, pool::Pools};
 use crate::clock;
-use crate::config::{Limits, TransferConfig};
+use crate::config::{BulkConfig, Limits, TransferConfig};
 use crate::connections::{self, Connections};
 use crate::credits::Credits;
 use crate::error::TransferError;
-use crate::fetch;
+use crate::fetch::{self, job::Job};
 use crate::host::Host;
 use crate::paths::{PathStats, Paths};
+use crate::probe::{self, Probe};
 use crate::quic;
+use crate::rdma::Fabric;
 use crate::serve::{self, kept::Kept, sent::Sent};
 use crate::sockets::Sockets;
 use crate::tcp;
@@ -37,7 +40,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 /// [`Transfer::close`] waits so long for peers to hear of it.
 const FAREWELL: Duration = Duration::from_millis(500);
 /// TCP connections of one peer beside those for its requests: blocks, and idle ones.
-const TCP_BESIDE_SERVE: usize = 96;
+const TCP_BESIDE_SERVE: usize = 160;
 
 /// What all tasks of an endpoint share.
 pub(crate) struct Inner {
@@ -52,7 +55,7 @@ pub(crate) struct Inner {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) trust: watch::Sender<Trust>,
     pub(crate) limits: Limits,
-    pub(crate) throttle: Mutex<Option<Arc<Throttle>>>,
+    throttle: Mutex<Option<Arc<Throttle>>>,
     pub(crate) credits: Arc<Credits>,
     pub(crate) joins: Semaphore,
     pub(crate) paths: Paths,
@@ -61,11 +64,20 @@ pub(crate) struct Inner {
     hello: Mutex<Arc<Hello>>,
     pub(crate) sent: Sent,
     pub(crate) kept: Kept,
+    pub(crate) bulk: BulkConfig,
+    pub(crate) bulk_pools: Pools,
+    pub(crate) rdma: Fabric,
+    pub(crate) probe: Probe,
+    pub(crate) workers: tokio::runtime::Handle,
 }
 
 impl Inner {
     pub(crate) fn hello(&self) -> Arc<Hello> {
         Arc::clone(&self.hello.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn throttle(&self) -> Option<Arc<Throttle>> {
+        self.throttle.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Ends when a peer of this wire version may be connected no longer.
@@ -78,6 +90,7 @@ impl Inner {
         self.endpoint.close(CLOSE_DOWN, b"the node is shutting down");
         self.down.send_replace(true);
         self.connections.close();
+        self.bulk_pools.close();
     }
 }
 
@@ -106,8 +119,17 @@ impl Transfer {
         config: TransferConfig,
         host: Arc<dyn Host>,
     ) -> Result<Arc<Self>, TransferError> {
-        let TransferConfig { listen, udp, keypair, hello, trust, limits, throttle_bytes_s } =
-            config;
+        let TransferConfig {
+            listen,
+            udp,
+            keypair,
+            hello,
+            trust,
+            limits,
+            throttle_bytes_s,
+            bulk,
+            workers,
+        } = config;
         let identity = Identity::new(&keypair).map_err(TransferError::Identity)?;
         let tls = identity.server(&host).map_err(|e| TransferError::Identity(e.to_string()))?;
         let server_transport = Arc::new(quic::server_transport(&limits));
@@ -121,7 +143,13 @@ impl Transfer {
                 .map_err(|e| TransferError::Bind(listen, e))?;
         let (down, going_down) = watch::channel(false);
         let tcp_per_peer = limits.serve_streams_per_connection as usize + TCP_BESIDE_SERVE;
+        let probe = Probe::new(&keypair, hello.incarnation).map_err(TransferError::Resources)?;
         let inner = Arc::new(Inner {
+            rdma: Fabric::new(bulk.rdma.clone(), &probe.pool),
+            bulk,
+            bulk_pools: Pools::default(),
+            probe,
+            workers,
             udp,
             sockets,
             down,
@@ -178,6 +206,10 @@ impl Transfer {
         for alpn in [Alpn::Serve, Alpn::Blocks] {
             connections::warm(&self.inner, node, alpn, addrs).await?;
         }
+        // An operator who has chosen a faster carrier sees at once whether it works.
+        if self.inner.bulk.plain || self.inner.bulk.rdma.is_some() {
+            bulk::dial::grow(&self.inner, &self.inner.bulk_pools.of(node), addrs, 1);
+        }
         Ok(())
     }
 
@@ -217,7 +249,24 @@ impl Transfer {
         deadline: Instant,
         progress: mpsc::Sender<(usize, Fetched)>,
     ) -> Vec<(BlockKey, Fetched)> {
-        fetch::fetch(&self.inner, &op, addrs, &pool, deadline, &progress).await
+        fetch::fetch(&Job::new(&self.inner, op, pool, deadline, Some(progress)), addrs).await
+    }
+
+    /// Tries all carriers anew, and fetches test blocks from a member of wire version 7 or later for half a second.
+    /// Returns the verified bytes per second.
+    pub async fn measure(&self, node: NodeId, addrs: &[SocketAddr]) -> Result<f64, String> {
+        probe::measure(&self.inner, node, addrs).await
+    }
+
+    /// Registers for RDMA the slots of these pools that have memory, and no others. Blocks in other slots go over
+    /// TCP. It is to be called now and then, and may block for seconds.
+    pub fn register(&self, pools: &[Arc<Pool>]) {
+        self.inner.rdma.register(pools, &self.inner.probe.pool);
+    }
+
+    /// Why this node cannot use RDMA although it is told to, with the remedy.
+    pub fn warning(&self) -> Option<String> {
+        self.inner.rdma.warning()
     }
 
     /// Fetches the bytes that `digest` names from one member, and checks them. Takes as long as bytes
@@ -247,6 +296,7 @@ impl Transfer {
     /// streams end now instead of at the idle timeout.
     pub fn disconnect(&self, node: &NodeId) {
         self.inner.connections.disconnect(*node, CLOSE_DOWN, b"disconnected");
+        self.inner.bulk_pools.disconnect(node);
     }
 
     /// Ends a quarantine: the peer is known to be back (a new incarnation, say).
@@ -256,7 +306,10 @@ impl Transfer {
 
     /// What has been measured of the paths from here, by node.
     pub fn paths(&self) -> Vec<PathStats> {
-        self.inner.paths.stats(clock::now())
+        let paths = self.inner.paths.stats(clock::now()).into_iter();
+        paths
+            .map(|path| PathStats { bulk: self.inner.bulk_pools.stats(&path.node), ..path })
+            .collect()
     }
 
     /// Closes the ports and all connections, and waits briefly until peers have been told.

@@ -7,6 +7,7 @@
 
 pub mod ask;
 mod crashes;
+mod fallbacks;
 mod prefills;
 pub mod run;
 #[cfg(test)]

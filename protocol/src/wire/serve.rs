@@ -8,8 +8,9 @@
 use crate::event::EngineLoad;
 use crate::hash::PrefixHash;
 use crate::plan::Placed;
-use crate::prompt::{Prompt, Refusal, StreamItem};
+use crate::prompt::{Nixl, Prompt, Refusal, StreamItem};
 use crate::time::Span;
+use crate::wire::handshake::VERSION_6;
 use crate::wire::{self, WireError, v5};
 use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
@@ -29,12 +30,23 @@ pub struct ServeRequest {
     pub crashes: u8,
     /// Its source is still computing the blocks: wait for them at most so long.
     pub wait: Span,
+    /// Since version 7, where it follows the [`ServeAsk`] in its frame.
+    #[serde(skip)]
+    pub nixl: Option<Nixl>,
 }
 
 impl ServeRequest {
     /// The first attempt of a request.
     pub fn first(prompt: Prompt, placed: Placed) -> Self {
-        Self { prompt, placed, bounced: false, resumed: 0, crashes: 0, wait: Span::ZERO }
+        Self {
+            prompt,
+            placed,
+            bounced: false,
+            resumed: 0,
+            crashes: 0,
+            wait: Span::ZERO,
+            nixl: None,
+        }
     }
 }
 
@@ -73,7 +85,11 @@ impl<R: Borrow<ServeRequest>> ServeAsk<R> {
             let request = v5::downgrade(request)?;
             return wire::encode_onto(out, &ServeAsk { beginning, keep_as, request });
         }
-        wire::encode_onto(out, &ServeAsk { beginning, keep_as, request })
+        let ask = ServeAsk { beginning, keep_as, request };
+        if version == VERSION_6 {
+            return wire::encode_onto(out, &ask);
+        }
+        wire::encode_onto(out, &(ask, &request.nixl))
     }
 }
 
@@ -84,7 +100,11 @@ impl ServeAsk {
             let ServeAsk { beginning, keep_as, request } = wire::decode(bytes)?;
             return Ok(Self { beginning, keep_as, request: v5::upgrade(request) });
         }
-        wire::decode(bytes)
+        if version == VERSION_6 {
+            return wire::decode(bytes);
+        }
+        let (ask, nixl): (Self, _) = wire::decode(bytes)?;
+        Ok(Self { request: ServeRequest { nixl, ..ask.request }, ..ask })
     }
 }
 

@@ -83,7 +83,12 @@ pub(super) fn answer(answer: serve::ServeAnswer) -> Option<serve::ServeAnswer> {
     match answer {
         Refused(refusal) => Some(Refused(known(refusal))),
         Item(StreamItem::Failed(refusal)) => Some(Item(StreamItem::Failed(known(refusal)))),
-        Item(StreamItem::Resumed(_) | StreamItem::Logprobs(_) | StreamItem::PinsEnd(_)) => None,
+        Item(
+            StreamItem::Resumed(_)
+            | StreamItem::Logprobs(_)
+            | StreamItem::PinsEnd(_)
+            | StreamItem::Held(_),
+        ) => None,
         answer => Some(answer),
     }
 }

@@ -68,6 +68,7 @@ pub(crate) fn all() -> Vec<Case> {
     cases.extend(crate::state::cases());
     cases.extend(crate::kv::cases());
     cases.extend(blocks());
+    cases.extend(crate::bulk::cases());
     cases.extend(blobs());
     cases.extend(structures());
     cases

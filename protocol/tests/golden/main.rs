@@ -13,6 +13,7 @@
 //! Both end in failure, so that no automatic run can pass by writing what it should compare.
 
 mod access;
+mod bulk;
 mod cases;
 mod fixtures;
 mod fuzz;

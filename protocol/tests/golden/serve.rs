@@ -12,7 +12,9 @@ use protocol::prompt::{
     Finish, FinishReason, Hints, Limits, Prompt, PromptSources, RangeClaim, Refusal, Sampling,
     Started, StreamItem,
 };
+use protocol::prompt::{HeldBlocks, Nixl};
 use protocol::time::Span;
+use protocol::trust::UnixTime;
 use protocol::wire::WireError;
 use protocol::wire::serve::{Beginning, Line, ServeAnswer, ServeAsk, ServeRequest};
 
@@ -189,6 +191,20 @@ fn version_5_hears_of_newer_refusals_as_failures() {
     }
 }
 
+fn held() -> HeldBlocks {
+    HeldBlocks { params: r#"{"remote_port":5600}"#.into(), until: UnixTime(1_790_000_000) }
+}
+
+#[test]
+fn only_version_7_carries_a_handoff_by_nixl() {
+    let ask = whole(ServeRequest { nixl: Some(Nixl::Read(held())), ..request() });
+    for (version, expected) in [(5, None), (6, None), (7, ask.request.nixl.clone())] {
+        let mut bytes = Vec::new();
+        ask.encode_onto(&mut bytes, version).unwrap();
+        assert_eq!(ServeAsk::decode(&bytes, version).unwrap().request.nixl, expected);
+    }
+}
+
 pub(crate) fn cases() -> Vec<Case> {
     let plan = Plan { sources: Vec::new(), ..placed().plan };
     let plain = Placed { plan, outcome: String::new() };
@@ -200,8 +216,10 @@ pub(crate) fn cases() -> Vec<Case> {
         in_version_5("serve-ask-plain", &whole(plain.clone())),
         in_version_5("serve-ask-short", &short()),
         value("serve-ask-v6", whole(ServeRequest { resumed: 7, crashes: 1, ..with_controls() })),
-        value("serve-ask-v6-plain", whole(plain)),
+        value("serve-ask-v6-plain", whole(plain.clone())),
+        value("serve-ask-v7", (whole(plain), Some(Nixl::Read(held())))),
     ];
+    cases.extend(numbered("nixl", vec![("hold", Nixl::Hold), ("read", Nixl::Read(held()))]));
     let logprobs = Logprobs { chosen: -0.5, top: vec![(Token(100), -0.5), (Token(7), -2.0)] };
     cases.extend(numbered(
         "serve-answer",
@@ -223,6 +241,7 @@ pub(crate) fn cases() -> Vec<Case> {
             ("failed", StreamItem::Failed(Refusal::Gone)),
             ("logprobs", StreamItem::Logprobs(vec![logprobs])),
             ("pins-end", StreamItem::PinsEnd(960)),
+            ("held", StreamItem::Held(held())),
         ],
     ));
     cases.extend(numbered(

@@ -1,7 +1,7 @@
 //! A prefix that lives on one node and a request that runs on another: fetched when that is
 //! cheaper, computed when the holder is dead or too slow.
 
-use crate::kit::{Cluster, Spinners, eventually, with_config};
+use crate::kit::{Cluster, Spinners, eventually, mock, with_config};
 use crate::models::{slow, tiny};
 use crate::prompts::{text, words};
 use crate::stream::{Stream, body};
@@ -89,6 +89,49 @@ async fn a_dead_holder_costs_a_recomputation() {
     assert_eq!(run.computed, run.prompt_tokens);
     assert_eq!(run.token_ids, cold.token_ids);
     println!("with the holder dead: TTFT {:?}", run.ttft);
+}
+
+/// Node 2 would fetch from `holders` of the two others, which both have the prompt. The first of them hangs.
+async fn a_holder_hangs(block_kib: u32, holders: usize) {
+    let node = mock(&format!(
+        "speedup = 0.03\nblock_kib = {block_kib}\nkv_tokens = 8192\n[nvme]\nmib = 0\n{FETCHING_WINS}"
+    ));
+    let cluster = Cluster::mixed(vec![node; 3]).await;
+    let (prompt, salt) = (text(6, 1300), "shared");
+    let call = |cluster: &Cluster, node| load::client::Call {
+        max_tokens: 2,
+        ..cluster.bound(node, &prompt, salt)
+    };
+    let cold = cluster.answer(&call(&cluster, 0)).await;
+    cluster.would_fetch((1, 1, 0), (&prompt, salt), 0.9).await;
+    cluster.answer(&call(&cluster, 1)).await;
+    let first = eventually("node 2 knows both holders", async || {
+        let explanation = cluster.explain(2, &prompt, salt).await;
+        let (candidates, most) = (explanation["candidates"].as_array()?, cold.prompt_tokens - 80);
+        let sources =
+            candidates.iter().find(|it| it["node"] == cluster.id(2))?["sources"].as_array()?;
+        let in_dram =
+            cluster.view(2, &cluster.id(1)).await["blocks"]["dram"].as_u64()? * BLOCK > most;
+        (in_dram && sources.len() == holders)
+            .then(|| usize::from(sources[0]["node"] == cluster.id(1)))
+    })
+    .await;
+    // A process that is killed closes its sockets, and is not even asked.
+    crate::vllm::signal("STOP", &cluster.fleet.node(first).pid().into());
+    let run = cluster.answer(&call(&cluster, 2)).await;
+    assert!(run.cached.peer + 64 > shareable(run.prompt_tokens), "{run:?}");
+    assert_eq!(run.token_ids, cold.token_ids);
+    assert!(cluster.metric(2, "fetch_fallbacks_total").await > 0);
+}
+
+#[tokio::test]
+async fn the_blocks_of_a_holder_that_hangs_come_from_another() {
+    a_holder_hangs(16, 1).await;
+}
+
+#[tokio::test]
+async fn a_large_fetch_is_striped_over_holders_and_outlives_one() {
+    a_holder_hangs(1024, 2).await;
 }
 
 #[tokio::test]

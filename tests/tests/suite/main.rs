@@ -31,6 +31,7 @@ mod counts;
 mod crashes;
 mod deaths;
 mod departures;
+mod doctor;
 mod drains;
 mod engines;
 mod equal_tokens;

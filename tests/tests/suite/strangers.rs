@@ -65,6 +65,8 @@ fn stranger(cluster: &Cluster) -> Arc<Transfer> {
         trust: protocol::trust::Trust::new(cluster, forged.node()),
         limits: Limits::default(),
         throttle_bytes_s: None,
+        bulk: transfer::BulkConfig::default(),
+        workers: tokio::runtime::Handle::current(),
     };
     Transfer::bind(config, Arc::new(Anybody)).unwrap()
 }

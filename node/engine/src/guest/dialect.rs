@@ -7,6 +7,7 @@ pub(super) mod vllm;
 
 pub(super) use openai::OpenAi;
 
+use super::nixl::Handoff;
 use super::reply::{Error, Reply};
 use crate::api::Job;
 use protocol::controls::Logprobs;
@@ -47,6 +48,7 @@ pub(super) struct Call<'a> {
     pub(super) rank: Option<u32>,
     /// What the connector asks for its blocks by.
     pub(super) loan: Option<&'a str>,
+    pub(super) handoff: Option<&'a Handoff>,
 }
 
 pub(super) struct Request {
@@ -67,6 +69,8 @@ pub(super) struct Setup<'a> {
     pub(super) events: [&'a str; 2],
     /// The connector's socket, if it is to be used.
     pub(super) connector: Option<&'a Path>,
+    /// NixlConnector runs beside it.
+    pub(super) nixl: bool,
 }
 
 /// A flag with its value, if it has one. The user's own flag of that name replaces it.

@@ -3,6 +3,7 @@
 use super::cache::Placement;
 use super::connector::LoanId;
 use super::dialect::Call;
+use super::nixl::{self, Handoff};
 use super::reply::{self, Reply};
 use super::server::{self, cause};
 use super::{Shared, lock};
@@ -46,6 +47,9 @@ pub(super) struct Running {
     kv: OwnKv,
     placement: Placement,
     loan: Option<LoanId>,
+    handoff: Option<Handoff>,
+    /// The prompt's blocks came by NIXL.
+    has_read: bool,
     prompt_tokens: u32,
     /// Tokens of the prompt that the server is expected to compute.
     uncached: u32,
@@ -64,7 +68,12 @@ impl Running {
         let connector = shared.connector.as_ref().zip(kv.loan.take());
         let loan = connector.map(|(connector, grant)| connector.lend(&mut job, &kv, grant));
         let (uncached, sent) = (prompt_tokens.saturating_sub(kv.cached), Instant::now());
+        let part = kv.nixl.take().filter(|_| shared.server.nixl && loan.is_some());
+        let handoff = part.as_ref().and_then(Handoff::new);
+        lock(&shared.state).handoffs.computed += u64::from(part.is_some() && handoff.is_none());
         let running = Self {
+            handoff,
+            has_read: false,
             shared,
             job,
             kv,
@@ -85,7 +94,7 @@ impl Running {
     pub(super) async fn run(mut self) {
         let sink = self.job.sink.clone();
         let work = async {
-            let last = match self.stream().await {
+            let last = match self.answer().await {
                 Ok(finish) => StreamItem::Finished(finish),
                 Err(Trouble::Refused(refusal)) => StreamItem::Failed(refusal),
                 Err(Trouble::Broke(refusal)) => {
@@ -152,6 +161,7 @@ impl Running {
                 .filter(|_| server.ranks() > 1)
                 .map(|feed| feed.rank),
             loan: loan.as_deref(),
+            handoff: self.handoff.as_ref(),
         })?;
         // Written straight from the tokens: as a JSON value a long prompt takes megabytes.
         let prompt = if server.dialect.takes_text() {
@@ -200,11 +210,38 @@ impl Running {
         })
     }
 
+    /// Streams the answer. After a read by NIXL has failed, the prompt is sent again to be computed.
+    async fn answer(&mut self) -> Result<Finish, Trouble> {
+        let outcome = self.stream().await;
+        if let Err(Trouble::Broke(refusal)) = &outcome
+            && self.first.is_none()
+            && self.handoff.take().is_some_and(|it| it.reads())
+        {
+            let why = if let Refusal::Failed(why) = refusal {
+                why
+            } else {
+                "the engine gave the request up"
+            };
+            tracing::warn!("a handoff by NIXL failed, so the prompt is computed: {why}");
+            lock(&self.shared.state).handoffs.fail(why.into());
+            return self.stream().await;
+        }
+        outcome
+    }
+
     async fn stream(&mut self) -> Result<Finish, Trouble> {
         let (mut response, mut reply) = (self.post().await?, Reply::default());
         let (shared, mut stop) = (self.shared.clone(), None);
         loop {
-            let chunk = response.chunk().await.map_err(|error| broke(&error))?;
+            let patience =
+                self.handoff.as_ref().filter(|_| self.first.is_none()).and_then(Handoff::patience);
+            let chunk = match patience {
+                Some(patience) => timeout(patience, response.chunk()).await,
+                None => Ok(response.chunk().await),
+            };
+            let late =
+                |_| Trouble::Broke(Refusal::Failed("its blocks did not come in time".into()));
+            let chunk = chunk.map_err(late)?.map_err(|error| broke(&error))?;
             let read = reply.push(chunk.as_deref().unwrap_or(b"\n"), &*shared.server.dialect);
             let mut tokens = std::mem::take(&mut reply.tokens);
             for piece in reply.pieces.drain(..) {
@@ -257,9 +294,16 @@ impl Running {
     /// Where the prompt's tokens came from, if the connector or the server has told that yet.
     fn sources(&self, reply: &Reply) -> Option<PromptSources> {
         let connector = self.shared.connector.as_ref().zip(self.loan);
-        connector.and_then(|(connector, loan)| connector.sources(loan)).or_else(|| {
-            let gpu = reply.cached_tokens?.min(self.prompt_tokens);
-            Some(self.with_cached(gpu))
+        let told =
+            connector.and_then(|(connector, loan)| connector.sources(loan)).or_else(|| {
+                let gpu = reply.cached_tokens?.min(self.prompt_tokens);
+                Some(self.with_cached(gpu))
+            })?;
+        let peer = self.prompt_tokens.saturating_sub(told.gpu + 1);
+        Some(if self.has_read {
+            PromptSources { peer, computed: 1, ..self.with_cached(told.gpu) }
+        } else {
+            told
         })
     }
 
@@ -273,6 +317,11 @@ impl Running {
         }
         self.count(u32::saturating_sub);
         self.first = Some(Instant::now());
+        if let Some(handoff) = self.handoff.as_ref().filter(|it| it.reads()) {
+            let counts = &mut lock(&self.shared.state).handoffs;
+            self.has_read = handoff.has_read();
+            *(if self.has_read { &mut counts.read } else { &mut counts.computed }) += 1;
+        }
         self.count(u32::saturating_add);
         lock(&self.shared.cache).started(&mut self.placement, &self.kv);
         let started = Started {
@@ -296,6 +345,12 @@ impl Running {
             _ => FinishReason::Stop(limits.stop_tokens.first().copied().unwrap_or(Token(0))),
         };
         self.start(reply).await;
+        if let Some(params) =
+            reply.held.as_ref().filter(|_| self.handoff.as_ref().is_some_and(|it| !it.reads()))
+        {
+            lock(&self.shared.state).handoffs.held += 1;
+            self.send(StreamItem::Held(nixl::held(params))).await;
+        }
         let told = self.sources(reply);
         let prompt = told.unwrap_or(self.with_cached(self.placement.cached));
         self.measure(told.map_or(self.uncached, |told| told.computed));

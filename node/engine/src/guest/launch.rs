@@ -11,6 +11,7 @@ use protocol::event::INDEX_GRANULE;
 use protocol::id::EngineId;
 use reqwest::{Client, Url};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -30,7 +31,8 @@ const CONNECTOR_WITHIN: [Duration; 2] = [Duration::from_secs(20), Duration::from
 const RETRIES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 /// The flags that load the node's code, and words in an error that blame it. The engine then starts
 /// without the first of them that it still has.
-const BLAME: [(&str, &[&str]); 2] = [
+const BLAME: [(&str, &[&str]); 3] = [
+    (NIXL, &["nixl", "ucx"]),
     (
         vllm::CONNECTOR_FLAG,
         &["connector", "dynamo_node/vllm", "dynamo_node.vllm", "named 'dynamo_node'"],
@@ -40,6 +42,8 @@ const BLAME: [(&str, &[&str]); 2] = [
 
 /// The variable that turns the CUDA copier off. It counts among the node's flags.
 const COPIER: &str = "DYNAMO_COPIER";
+/// So does NixlConnector.
+const NIXL: &str = "NixlConnector";
 
 /// Flags that the node must decide.
 const RESERVED: [&str; 5] = ["--host", "--port", "--uds", "--api-key", "--served-model-name"];
@@ -85,6 +89,8 @@ pub struct Settings {
     pub place: Place,
     /// Whether vLLM's blocks are to be shared.
     pub connector: bool,
+    /// Where vLLM's NixlConnector listens, if it is to be used.
+    pub nixl: Option<SocketAddr>,
     /// Longest wait for a test request.
     pub stall: Duration,
 }
@@ -253,6 +259,7 @@ impl Launcher {
                     server.feeds =
                         Feed::new(endpoint, 0, events, replay.as_deref()).into_iter().collect();
                 }
+                server.nixl = self.settings.nixl.is_some();
                 self.finish(server, None, Some(socket)).await
             }
             Place::Child(launch) => loop {
@@ -311,7 +318,10 @@ impl Launcher {
                 None => format!("ipc://{}/{name}", folder.path().display()),
             });
         let socket = folder.path().join("connector");
+        let (unknown, failed) = (lock(&self.unknown).clone(), lock(&self.failed).clone());
+        let nixl = self.settings.nixl.filter(|_| !failed.contains_key(NIXL));
         let setup = Setup {
+            nixl: nixl.is_some(),
             model: &launch.model,
             revision: launch.revision.as_deref(),
             name: &launch.name,
@@ -324,7 +334,6 @@ impl Launcher {
         } else {
             sglang::command_line(&setup)
         };
-        let (unknown, failed) = (lock(&self.unknown).clone(), lock(&self.failed).clone());
         // vLLM takes any number of middlewares.
         let replaced = |flag| flag != vllm::GUARD_FLAG && has_flag(&launch.args, flag);
         flags.retain(|(flag, _)| {
@@ -343,6 +352,10 @@ impl Launcher {
             .envs(ENVIRONMENT.into_iter().filter(|(name, _)| std::env::var_os(name).is_none()));
         command.envs(&launch.env).env("VLLM_API_KEY", key.as_str());
         command.envs(failed.contains_key(COPIER).then_some((COPIER, "torch")));
+        if let Some(address) = nixl {
+            command.env("VLLM_NIXL_SIDE_CHANNEL_HOST", address.ip().to_string());
+            command.env("VLLM_NIXL_SIDE_CHANNEL_PORT", address.port().to_string());
+        }
         let inherited =
             launch.env.get("PYTHONPATH").map(Into::into).or_else(|| std::env::var_os("PYTHONPATH"));
         command.env(
@@ -362,7 +375,7 @@ impl Launcher {
         let ready = async {
             self.loaded(&endpoint, &process).await?;
             let mut server = endpoint.examine(kind, &launch.name, false).await?;
-            server.pid = Some(process.pid);
+            (server.pid, server.nixl) = (Some(process.pid), nixl.is_some());
             if server.feeds.is_empty()
                 && flags.iter().any(|(flag, _)| *flag == "--kv-events-config")
             {
@@ -379,6 +392,10 @@ impl Launcher {
                     vllm::CONNECTOR_FLAG => connector::unshared(&format!(
                         "it runs without the connector, because {why}; remove the cause, and restart the node"
                     )),
+                    NIXL => format!(
+                        "handoffs go through DRAM: it runs without NixlConnector, because {why}; install the \
+                         package nixl beside vLLM, check engine.server.nixl, and restart the node"
+                    ),
                     COPIER => connector::without_cuda(&format!("{why}; report this")),
                     _ => format!(
                         "some of vLLM's routes need no key: it runs without the node's {flag}, because {why}"
@@ -394,7 +411,7 @@ impl Launcher {
                 let said = process.unknown_flags();
                 let ours = flags.iter().map(|(flag, _)| *flag).filter(|flag| has_flag(&said, flag));
                 lock(&self.unknown).extend(ours);
-                let passed = |flag: &str| flags.iter().any(|(ours, _)| *ours == flag);
+                let passed = |flag: &str| flag == NIXL && nixl.is_some() || flags.iter().any(|(ours, _)| *ours == flag);
                 let blamed = BLAME.iter().find(|(flag, words)| passed(flag) && process.blames(words));
                 if process.is_testing_cuda() {
                     let why = format!("{} in the copier's self-test", error.message);

@@ -22,6 +22,8 @@ pub(super) struct Reply {
     pub(super) reason: Option<String>,
     pub(super) output_tokens: Option<u32>,
     pub(super) cached_tokens: Option<u32>,
+    /// Where it holds the prompt's blocks for another engine.
+    pub(super) held: Option<Value>,
     line: Vec<u8>,
 }
 

@@ -53,6 +53,8 @@ pub struct Server {
     pub(super) feeds: Vec<Feed>,
     /// Tokens of one of its blocks.
     pub(super) block_tokens: u32,
+    /// It has NixlConnector.
+    pub(super) nixl: bool,
     /// What it cannot do as it was started, each with its remedy.
     pub(super) lacking: Vec<String>,
     /// Names and paths of the model's LoRA adapters.
@@ -177,6 +179,7 @@ impl Endpoint {
             version: None,
             feeds: Vec::new(),
             block_tokens: 0,
+            nixl: false,
             lacking: Vec::new(),
             adapters: adapters.map(|it| (id(it), root(it).unwrap_or_default())).collect(),
             model: id(model),

@@ -104,6 +104,7 @@ fn a_script_comes_in_its_chunks() {
             StreamItem::Started(_)
             | StreamItem::Resumed(_)
             | StreamItem::Logprobs(_)
+            | StreamItem::Held(_)
             | StreamItem::PinsEnd(_) => {}
             StreamItem::Tokens(tokens) => chunks.push(BUILTIN.tokenizer().decode(&tokens)),
             StreamItem::Finished(finish) => break finish,

@@ -37,6 +37,7 @@ fn request(tokens: &[Token]) -> ServeRequest {
         names.push(PrefixHash(u128::from_le_bytes(digest.as_bytes()[..16].try_into().unwrap())));
     }
     ServeRequest {
+        nixl: None,
         prompt: Prompt {
             id: RequestId(1),
             model: "m".into(),

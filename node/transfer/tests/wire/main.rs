@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // tests
 
 mod blobs;
+mod bulk;
 mod fetch;
 mod join;
 mod members;

@@ -316,6 +316,8 @@ impl Wire {
     }
 }
 
+impl transfer::Pipe for Wire {}
+
 impl AsyncRead for Wire {
     fn poll_read(
         mut self: Pin<&mut Self>,

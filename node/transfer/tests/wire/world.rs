@@ -30,7 +30,7 @@ use tokio::sync::{Semaphore, mpsc};
 use transfer::{Host, Limits, ReadBlock, Transfer, TransferConfig};
 
 pub(crate) const BLOCK: usize = 200_000;
-pub(crate) const SLOTS: u32 = 16;
+pub(crate) const SLOTS: u32 = 64;
 
 /// Nothing here takes this long unless it hangs.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -117,6 +117,8 @@ impl Cluster {
             trust: protocol::trust::Trust::new(self.id(), self.issuing.node()),
             limits: Limits::default(),
             throttle_bytes_s: None,
+            bulk: transfer::BulkConfig::default(),
+            workers: tokio::runtime::Handle::current(),
         }
     }
 
@@ -363,5 +365,6 @@ pub(crate) fn request(model: &str, tokens: u32) -> ServeRequest {
         resumed: 0,
         crashes: 0,
         wait: protocol::time::Span::ZERO,
+        nixl: None,
     }
 }

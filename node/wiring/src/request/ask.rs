@@ -282,9 +282,12 @@ impl Ask {
             retry,
         });
         let (bounced, crashes) = (self.bounced, self.crashes);
-        let request = ServeRequest { prompt, placed, bounced, resumed, crashes, wait };
-        out.extend(prefill.map(|request| Out::Prefill(Some(request))));
-        out.push(Out::Open(Box::new(request)));
+        let request =
+            Box::new(ServeRequest { prompt, placed, bounced, resumed, crashes, wait, nixl: None });
+        match prefill {
+            Some(prefill) => self.open_both(prefill, request, now, out),
+            None => out.push(Out::Open(request)),
+        }
     }
 
     /// Opens the next attempt, waits for a place, or ends the request.
@@ -309,9 +312,8 @@ impl Ask {
 
     /// Closes the open attempt, which ended early; `None` if that also ends the request.
     fn close(&mut self, cause: Cause, refusal: Refusal, out: &mut Vec<Out>) -> Option<Attempt> {
-        let attempt = self.attempt.take()?;
-        self.end_prefill(out);
-        out.extend([Out::Close, Out::Setback(attempt.placed.plan.prefill.node, cause)]);
+        let attempt = self.close_both(out)?;
+        out.push(Out::Setback(attempt.placed.plan.prefill.node, cause));
         let known = attempt.retry && matches!(cause, Cause::Lost | Cause::Gone);
         self.losses.extend((cause.is_loss() && !known).then_some(attempt.placed.plan.prefill));
         self.bounced |= matches!(cause, Cause::Busy | Cause::Drained | Cause::Preempted);
@@ -426,7 +428,7 @@ impl Ask {
             }
             StreamItem::Failed(refusal) => self.refused(refusal, now, out),
             StreamItem::PinsEnd(_) => pass(item),
-            StreamItem::Resumed(_) => {}
+            StreamItem::Resumed(_) | StreamItem::Held(_) => {}
         }
     }
 
@@ -513,8 +515,14 @@ impl Ask {
 
     fn end(&mut self, out: &mut Vec<Out>) {
         self.over = true;
+        self.close_both(out);
+    }
+
+    /// Closes the attempt and the one that computes its prompt.
+    fn close_both(&mut self, out: &mut Vec<Out>) -> Option<Attempt> {
+        let opened = self.prefill.as_ref().is_none_or(|it| it.waiting.is_none());
         self.end_prefill(out);
-        out.extend(self.attempt.take().map(|_| Out::Close));
+        self.attempt.take().inspect(|_| out.extend(opened.then_some(Out::Close)))
     }
 }
 
@@ -559,6 +567,7 @@ impl Machine for Ask {
             }
             Some(_) => {}
             None if self.over => {}
+            None if self.waits_in_vain(now) => self.prefill_answered(None, now, out),
             None if self.attempt.is_some() => self.look_at_node(now, out),
             None => {
                 self.looks += 1;

@@ -2,7 +2,7 @@
 //! that is still computing. It holds no batch slot and no KV slot then, so waits cannot form a cycle.
 
 use super::crashes::{ALONE_AFTER, REMEMBERED};
-use super::{Context, ask, count};
+use super::{Context, ask, count, fallbacks};
 use protocol::block::{BlockKey, StorageNamespace};
 use protocol::event::{EngineLoad, Holder, INDEX_GRANULE, MemberState};
 use protocol::hash::RoutingKey;
@@ -313,7 +313,8 @@ impl Run {
 
     fn lease(&mut self, out: &mut Vec<Out>) {
         let lease = LeaseId(self.context.number());
-        out.push(Out::Lease(Box::new(self.prepare(lease))));
+        let sources = fallbacks::sources(&self.context, &self.request, self.engine.bucket);
+        out.push(Out::Lease(Box::new(kvstore::Prepare { sources, ..self.prepare(lease) })));
         self.state = State::Leasing(lease);
     }
 
@@ -350,6 +351,7 @@ impl Run {
                 prefix: prompt.prefix.clone(),
                 cached: count(&prompt.tokens).saturating_sub(placed.plan.estimate.computed_tokens),
                 loan,
+                nixl: self.request.nixl.clone(),
             }),
         }));
     }

@@ -416,21 +416,63 @@ fn deaths_of_nodes_do_not_count_against_a_prompt() {
     assert_eq!(entry.open.unwrap().crashes, 0);
 }
 
-#[test]
-fn a_prefill_elsewhere_counts_as_computed_and_its_loss_costs_no_attempt() {
+/// Node 1 prefills and node 2 decodes. Those named have NIXL.
+fn with_roles(nixl: &[u8]) -> Entry {
     let mut entry = Entry::new(0);
     for (n, role) in [(1, Role::Prefill), (2, Role::Decode)] {
-        let engine = EngineProfile { engine: EngineId(0), role, dram_blocks: 1000 };
-        entry.member(node(n), |view| view.profile.engines = vec![engine]);
+        entry.member(node(n), |view| {
+            view.profile.engines =
+                vec![EngineProfile { engine: EngineId(0), role, dram_blocks: 1000 }];
+            view.profile.labels.extend(
+                nixl.contains(&n).then(|| protocol::plan::Profile::nixl_label(EngineId(0))),
+            );
+        });
     }
-    let long = |family: u32| {
-        let tokens: Vec<Token> = (0..1000).map(|n| Token(family * 1000 + n)).collect();
-        Prompt {
-            prefix: Arc::new(key().chain(&[], &tokens)),
-            tokens: Arc::new(tokens),
-            ..prompt(0)
-        }
+    entry
+}
+
+fn long(family: u32) -> Prompt {
+    let tokens: Vec<Token> = (0..1000).map(|n| Token(family * 1000 + n)).collect();
+    Prompt { prefix: Arc::new(key().chain(&[], &tokens)), tokens: Arc::new(tokens), ..prompt(0) }
+}
+
+#[test]
+fn with_nixl_on_both_sides_the_answer_waits_for_the_held_blocks_but_not_for_ever() {
+    let waiting = || {
+        let mut entry = with_roles(&[1, 2]);
+        entry.start(long(1));
+        assert_eq!(
+            (&entry.prefill.as_ref().unwrap().nixl, entry.target()),
+            (&Some(Nixl::Hold), None)
+        );
+        entry
     };
+    let said = |item| ask::In::Prefill(Some(ServeAnswer::Item(item)));
+    let opened =
+        |entry: &Entry| entry.open.clone().map(|it| (it.nixl, it.placed.plan.sources.len()));
+    let held = HeldBlocks { params: "{}".into(), until: protocol::trust::UnixTime(5) };
+    for (input, expected) in [
+        (said(StreamItem::Held(held.clone())), Some((Some(Nixl::Read(held)), 0))),
+        (said(finished(FinishReason::Length, 1000, 1)), Some((None, 1))),
+        (ask::In::Prefill(None), Some((None, 0))),
+        (ask::In::Cancel, None),
+    ] {
+        let mut entry = waiting();
+        entry.give(input);
+        assert_eq!(opened(&entry), expected);
+        entry.give(ask::In::Cancel);
+        assert!(entry.open.is_none() && entry.prefill.is_none());
+    }
+    let (mut late, mut dead) = (waiting(), waiting());
+    dead.member(node(1), |view| view.state = MemberState::Dead);
+    dead.wait(Span::millis(100));
+    late.wait(Span::secs(60));
+    assert_eq!([opened(&late), opened(&dead)], [Some((None, 0)), Some((None, 0))]);
+}
+
+#[test]
+fn a_prefill_elsewhere_counts_as_computed_and_its_loss_costs_no_attempt() {
+    let mut entry = with_roles(&[1]);
     entry.start(long(1));
     let (prefill, decode) = (entry.prefill.clone().unwrap(), entry.open.clone().unwrap());
     assert_eq!(

@@ -39,6 +39,7 @@ impl Bench {
             RoutingNamespace { weights: [1; 32], tokenizer: [2; 32], lora: None, hash_version: 1 };
         let (key, prompt) = (RoutingKey::derive(&namespace, &[3; 32]), [Token(5); 81]);
         let kv = OwnKv {
+            nixl: None,
             key: key.clone(),
             prefix: key.chain(&[], &prompt).into(),
             cached: 0,

@@ -43,6 +43,22 @@ pub(in crate::guest) fn connector_config(socket: &Path) -> Value {
     })
 }
 
+/// The same with NixlConnector, which comes second so that the node's connector can withdraw a late read.
+fn with_nixl(connector: &Value) -> Value {
+    let nixl = json!({
+        "kv_connector": "NixlConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": {"kv_lease_duration": crate::guest::nixl::LEASE_S},
+    });
+    json!({
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        // The node sends the request again: vLLM's own recovery can give wrong answers.
+        "kv_load_failure_policy": "fail",
+        "kv_connector_extra_config": {"connectors": [connector, nixl]},
+    })
+}
+
 /// The arguments after the command, and the flags after them.
 pub(in crate::guest) fn command_line(setup: &Setup<'_>) -> (Vec<String>, Vec<Flag>) {
     let [endpoint, replay] = setup.events;
@@ -65,8 +81,11 @@ pub(in crate::guest) fn command_line(setup: &Setup<'_>) -> (Vec<String>, Vec<Fla
         ("--disable-uvicorn-access-log", None),
     ];
     flags.extend(setup.revision.map(|revision| ("--revision", Some(revision.into()))));
-    let connector = setup.connector.map(|socket| connector_config(socket).to_string());
-    flags.extend(connector.map(|config| (CONNECTOR_FLAG, Some(config))));
+    let connector = setup
+        .connector
+        .map(connector_config)
+        .map(|it| if setup.nixl { with_nixl(&it) } else { it });
+    flags.extend(connector.map(|config| (CONNECTOR_FLAG, Some(config.to_string()))));
     (vec!["serve".into(), setup.model.into()], flags)
 }
 
@@ -154,15 +173,21 @@ impl Dialect for Vllm {
             (COMPLETIONS, "prompt", params)
         };
         body["model"] = job.controls.lora.as_deref().unwrap_or(call.model).into();
-        body["stream"] = true.into();
-        body["stream_options"] = json!({"include_usage": true});
+        // A stream does not say where the blocks are held.
+        if call.handoff.is_none_or(|handoff| handoff.reads()) {
+            body["stream"] = true.into();
+            body["stream_options"] = json!({"include_usage": true});
+        }
         body["cache_salt"] = call.salt.into();
         if self.priority {
             // Lower goes first.
             body["priority"] = (-i64::from(job.priority)).into();
         }
+        if let Some(handoff) = call.handoff {
+            body["kv_transfer_params"] = handoff.params.clone().into();
+        }
         if let Some(loan) = call.loan {
-            body["kv_transfer_params"] = json!({"dynamo_node_loan": loan});
+            body["kv_transfer_params"]["dynamo_node_loan"] = loan.into();
         }
         let header = call.rank.map(|rank| ("x-data-parallel-rank", rank.to_string()));
         Ok(Request { path, header, body, prompt })
@@ -171,6 +196,9 @@ impl Dialect for Vllm {
     fn read(&self, event: &Value, reply: &mut Reply) -> Result<(), Error> {
         let pieces = reply.pieces.len();
         OpenAi::Plain.read(event, reply)?;
+        if let Some(params) = event.get("kv_transfer_params").filter(|it| it.is_object()) {
+            reply.held = Some(params.clone());
+        }
         let choice = &event["choices"][0];
         // Old versions return only text.
         let Some(ids) = choice["token_ids"].as_array() else { return Ok(()) };

@@ -1,0 +1,62 @@
+//! A measured transfer from each peer, and its clock.
+
+use crate::admin::status::{block_path, state_name};
+use crate::admin::types::Check;
+use crate::cluster::members::Members;
+use futures::future::join_all;
+use protocol::event::{MemberState, MemberView};
+use protocol::wire::handshake::VERSION_6;
+use transfer::Transfer;
+
+/// A handoff by NIXL allows for a few seconds.
+const CLOCKS_WITHIN_MS: u64 = 2000;
+/// Peers are measured one after another, so that each has the link. In a larger cluster several share it, so that
+/// the command ends.
+const ROUNDS_MAX: usize = 64;
+
+pub(crate) async fn checks(members: &Members, transfer: &Transfer) -> Vec<Check> {
+    let is_peer = |view: &&MemberView| view.node != members.id && view.state != MemberState::Left;
+    let views: Vec<MemberView> = members.views.read().values().filter(is_peer).cloned().collect();
+    let mut checks = Vec::new();
+    for round in views.chunks(views.len().div_ceil(ROUNDS_MAX).max(1)) {
+        checks.extend(join_all(round.iter().map(|view| check(members, transfer, view))).await);
+    }
+    checks
+}
+
+async fn check(members: &Members, transfer: &Transfer, view: &MemberView) -> Check {
+    let name = format!("peer {}", view.node.short());
+    let reach =
+        "check that it runs, and that its cluster port (UDP and TCP) and the next (TCP) are open";
+    if !matches!(view.state, MemberState::Alive | MemberState::Draining) {
+        return Check::fine(name, state_name(view.state))
+            .unless(true, format!("{reach}; or run `dynamo-node nodes remove`"));
+    }
+    if view.version.is_some_and(|version| version <= VERSION_6) {
+        return Check::fine(
+            name,
+            "its release cannot be measured, and sends blocks on one connection",
+        )
+        .unless(true, "upgrade it");
+    }
+    let rate = match transfer.measure(view.node, &members.roster.addresses(&view.node)).await {
+        Ok(rate) => rate,
+        Err(why) => return Check::fine(name, why).unless(true, reach),
+    };
+    let path = transfer.paths().into_iter().find(|path| path.node == view.node);
+    let way = path.as_ref().and_then(block_path).unwrap_or_default();
+    let ahead = path.and_then(|path| path.bulk?.clock_ahead_ms);
+    let mut found = format!("{:.0} MB/s verified, {}", rate / 1e6, way.via);
+    found.extend(
+        way.address.map(|address| format!(" with {} connections to {address}", way.connections)),
+    );
+    found.extend(ahead.map(|ms| format!(", clock {ms:+} ms")));
+    let check = match way.why {
+        Some(why) => Check::warning(name, &format!("{found}: {why}")),
+        None => Check::fine(name, found),
+    };
+    check.unless(
+        ahead.is_some_and(|ms| ms.unsigned_abs() > CLOCKS_WITHIN_MS),
+        "synchronise both clocks with NTP",
+    )
+}
