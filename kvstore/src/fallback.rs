@@ -71,8 +71,10 @@ impl Store {
     pub(crate) fn fall_back(&mut self, ended: OpId, fetch: Fetch, out: &mut Vec<Out>) {
         let Fetch { blocks, cancelled, fallbacks } = fetch;
         let (deadline, mut groups) = (fallbacks.deadline, BTreeMap::<usize, Vec<Wanted>>::new());
-        let in_time = !cancelled && self.now < deadline;
         for block in blocks.into_iter().filter(|block| block.failed) {
+            // A purge ends a block on its way at once.
+            let end = self.inbound.stamp(&block.key).and_then(|stamp| stamp.age);
+            let in_time = !cancelled && self.now < end.map_or(deadline, |end| end.min(deadline));
             if in_time && self.load_instead(&block.key, ended, deadline, out).is_some() {
                 self.counters.fetch_fallbacks += 1;
             } else if let Some(source) = fallbacks.next(&block).filter(|_| in_time) {

@@ -214,6 +214,7 @@ impl Store {
             let stamp = self.dram.find(key).and_then(|slot| Some(self.dram.copy(slot)?.stamp));
             // A block that has left since it was lent may have reached its legal end, or be purged.
             let stamp = stamp.or_else(|| self.inbound.stamp(key).cloned());
+            let stamp = stamp.filter(|it| it.age.is_none_or(|end| end > self.now));
             let place = lent.get(key).filter(|_| stamp.is_some()).cloned();
             let claims =
                 stamp.filter(|_| place.is_some()).map(|it| crate::durable::to_disk(&it, self.now));

@@ -109,3 +109,21 @@ fn a_fallback_is_cancelled_with_its_request() {
     assert_eq!(world.cancelled, [running(&world, OTHER).op]);
     world.settle();
 }
+
+#[test]
+fn after_a_purge_no_block_of_a_running_fetch_is_lent_or_sought_elsewhere() {
+    let mut world = World::new(Setup::default());
+    let (_, peer) = (fetching(&mut world, &[(OTHER, 100)]), world.peer());
+    // Without its parent, this one stays for the request.
+    world.decide(running(&world, peer).op, 3, VERIFIED);
+    let lent = |world: &mut World| {
+        let read = world.read(world.keys(&prompt(1, 100)), Span::secs(1));
+        world.reads[&read].iter().filter(|block| block.place.is_some()).count()
+    };
+    assert_eq!(lent(&mut world), 1);
+    world.purge(Blocks::Tenant(protocol::id::TenantId::local()));
+    assert_eq!(lent(&mut world), 0);
+    answer(&mut world, peer, &[]);
+    assert!(world.fetches.is_empty());
+    world.settle();
+}
