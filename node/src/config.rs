@@ -14,7 +14,7 @@ mod transfer;
 
 pub(crate) use changes::Changes;
 pub(crate) use engine::{EngineConfig, Kind, MODELS_MAX};
-pub(crate) use flags::{JoinArgs, NodeArgs};
+pub(crate) use flags::{JoinArgs, NodeArgs, without_empty_variables};
 pub(crate) use mock::MockSettings;
 pub(crate) use nvme::{NvmeSettings, NvmeSize};
 pub(crate) use patterns::{HostPattern, OriginPattern, host_name};

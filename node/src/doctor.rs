@@ -21,14 +21,18 @@ impl Check {
 
     /// From a warning, whose remedy follows its last semicolon.
     pub(crate) fn warning(name: impl Into<String>, warning: &str) -> Self {
-        let (found, remedy) = warning.rsplit_once("; ").unwrap_or((warning, "see the node's log"));
+        let (found, remedy) = warning.rsplit_once("; ").unwrap_or(("a warning", warning));
         Self::fine(name, found).unless(true, remedy)
     }
 }
 
 impl FromIterator<Check> for Diagnosis {
     fn from_iter<I: IntoIterator<Item = Check>>(checks: I) -> Self {
-        let checks = Vec::from_iter(checks);
+        let mut checks = Vec::from_iter(checks);
+        for check in checks.iter_mut().filter(|it| it.found.contains("Too many open files")) {
+            check.remedy = Some("raise the limit on open files, and run this again".into());
+            check.ok = false;
+        }
         Self { ok: checks.iter().all(|check| check.ok), checks }
     }
 }

@@ -39,6 +39,8 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Answer<Diagnos
     let Json(status) = status::serve(State(sources.clone())).await;
     let engines = status.engines.iter().chain(&status.failed_engines).flat_map(engine);
     let warnings = status.warnings.iter().map(|warning| Check::warning("node", warning));
+    let is_new = |check: &Check| !machine.iter().any(|it| it.remedy == check.remedy);
+    let warnings: Vec<_> = warnings.filter(is_new).collect();
     let peers = peers::checks(&requests.local.members, &requests.transfer).await;
     Ok(Json(machine.into_iter().chain(engines).chain(warnings).chain(peers).collect()))
 }

@@ -363,14 +363,11 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
     let count = |of: fn(&PathStats) -> u64| paths.iter().map(of).sum::<u64>();
     let values = [Via::Quic, Via::TlsTcp].map(|via| (via.name(), over(via)));
     labelled(registry, "paths", "Peers by the transport last used to reach them", "via", values);
-    let by = |carrier| {
-        paths
-            .iter()
-            .filter_map(|path| path.bulk.as_ref()?.carrier)
-            .filter(|it| *it == carrier)
-            .count() as u64
-    };
-    let values = [Carrier::Encrypted, Carrier::Plain, Carrier::Rdma].map(|it| (it.name(), by(it)));
+    let used: Vec<_> =
+        paths.iter().filter_map(super::status::block_path).map(|it| it.via).collect();
+    let names = [Carrier::Encrypted, Carrier::Plain, Carrier::Rdma].map(Carrier::name).into_iter();
+    let names = names.chain([Via::Quic, Via::TlsTcp].map(Via::name));
+    let values = names.map(|name| (name, used.iter().filter(|it| *it == name).count() as u64));
     labelled(registry, "bulk_paths", "Peers by what carried their last large fetch", "via", values);
     let held = paths.iter().filter(|path| path.quarantined_ms.is_some()).count() as u64;
     gauge(registry, "paths_quarantined", "Peers quarantined after failures", held);

@@ -1,9 +1,9 @@
 //! The commands and their arguments.
 
 use crate::cli::client::{ClientArgs, StatusArgs};
-use crate::config::{JoinArgs, NodeArgs};
+use crate::config::{JoinArgs, NodeArgs, without_empty_variables};
 use clap::error::ErrorKind;
-use clap::{Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use common::CliError;
 use common::files::{model_argument, path_argument};
 use std::path::PathBuf;
@@ -44,14 +44,6 @@ impl Cli {
     pub(crate) fn read() -> Result<Self, clap::Error> {
         Self::from_arg_matches(&without_empty_variables(Self::command()).try_get_matches()?)
     }
-}
-
-/// Environment files and container definitions leave unused variables empty.
-fn without_empty_variables(command: clap::Command) -> clap::Command {
-    let is_empty =
-        |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|v| v.is_empty());
-    let command = command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg });
-    command.mut_subcommands(without_empty_variables)
 }
 
 /// The commands.

@@ -13,8 +13,6 @@ const CHECK_NODE: &str =
     "check that --node names the node's HTTP listener, or its admin listener if it has one";
 
 pub(crate) const DEFAULT_NODE: &str = "http://127.0.0.1:8000";
-/// How the error begins when nobody answers.
-pub(crate) const NO_NODE: &str = "no node answers";
 
 /// Options of verbs that talk to a running node.
 #[derive(clap::Args, Debug, Clone)]
@@ -83,7 +81,7 @@ pub(crate) async fn send(
             cause = source;
         }
         CliError::new(
-            format!("{NO_NODE} at {node}: {cause}"),
+            format!("no node answers at {node}: {cause}"),
             format!("start one with `dynamo-node start`, or {CHECK_NODE}"),
         )
     };

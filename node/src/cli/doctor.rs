@@ -1,7 +1,7 @@
 //! `dynamo-node doctor`
 
 use crate::admin::types::{Check, Diagnosis};
-use crate::cli::client::{DEFAULT_NODE, NO_NODE, StatusArgs, call, show};
+use crate::cli::client::{DEFAULT_NODE, StatusArgs, call, show};
 use crate::config::{Config, NodeArgs};
 use crate::doctor::machine;
 use common::CliError;
@@ -29,11 +29,17 @@ fn text(diagnosis: &Diagnosis) -> String {
     diagnosis.checks.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
+/// Variables count as they do for `start`.
 async fn without_node(file: Option<PathBuf>) -> Result<serde_json::Value, CliError> {
-    let config = Config::load(&NodeArgs { config: file, ..NodeArgs::default() })?;
+    let args = NodeArgs::from_variables()?;
+    let config = Config::load(&NodeArgs { config: file.or(args.config.clone()), ..args })?;
     let note =
         Check::fine("peers", "not measured; start the node and run `dynamo-node doctor` for that");
-    let checks = [machine::checks(&config).await, machine::engines(&config).await, vec![note]];
+    let checks = [
+        machine::checks(&config).await,
+        machine::engines(&config).await,
+        vec![machine::ports(&config), note],
+    ];
     Ok(json!(checks.concat().into_iter().collect::<Diagnosis>()))
 }
 
@@ -42,16 +48,16 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     let answer = match config {
         Some(file) => without_node(Some(file)).await?,
-        None => match call(&client, "/admin/v1/doctor", Some(json!({}))).await {
-            Err(error) if client.node == DEFAULT_NODE && error.message().starts_with(NO_NODE) => {
-                without_node(
-                    std::env::var_os("DYNAMO_CONFIG")
-                        .filter(|it| !it.is_empty())
-                        .map(PathBuf::from),
-                )
-                .await?
+        // A node that hangs is noticed sooner by the short call.
+        None => match call(&client, "/admin/v1/status", None).await {
+            Err(error)
+                if client.node == DEFAULT_NODE
+                    && error.message().contains("Connection refused") =>
+            {
+                without_node(None).await?
             }
-            answer => answer?,
+            Err(error) => return Err(error),
+            Ok(_) => call(&client, "/admin/v1/doctor", Some(json!({}))).await?,
         },
     };
     let Diagnosis { checks, .. } = show(answer, json, text)?;

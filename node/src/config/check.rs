@@ -206,6 +206,28 @@ impl Config {
                 "leave the key out to use its default; nvme.mib = 0 turns the tier off",
             );
         }
-        self.engine.check()
+        self.engine.check()?;
+        self.check_nixl()
+    }
+
+    fn check_nixl(&self) -> Result<(), CliError> {
+        let cluster = self.cluster.listen;
+        let mut taken =
+            vec![self.http.listen.port(), cluster.port(), cluster.port().saturating_add(1)];
+        for address in self.engine.0.iter().filter_map(|engine| engine.server.nixl) {
+            let (why, help) = if taken.contains(&address.port()) {
+                ("the node or another engine has that port", "give each engine a port of its own")
+            } else if address.ip().is_loopback() && !cluster.ip().is_loopback() {
+                ("other machines cannot reach it", "give this machine's address on the network")
+            } else {
+                taken.push(address.port());
+                continue;
+            };
+            return Err(CliError::usage(
+                format!("engine.server.nixl = \"{address}\": {why}"),
+                help,
+            ));
+        }
+        Ok(())
     }
 }

@@ -1,10 +1,10 @@
 //! The flags of `start` and `join`. They override `DYNAMO_*` variables, which override the configuration file.
 
 use super::{HostPattern, OriginPattern};
-use clap::Args;
 use clap::builder::{StringValueParser, TypedValueParser};
-use common::address;
+use clap::{Arg, Args, FromArgMatches};
 use common::files::{model_argument, path_argument};
+use common::{CliError, address};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -90,4 +90,28 @@ pub(crate) struct JoinArgs {
     /// Options of the node.
     #[command(flatten)]
     pub(crate) node: NodeArgs,
+}
+
+impl NodeArgs {
+    /// As without any flag.
+    pub(crate) fn from_variables() -> Result<Self, CliError> {
+        let command = without_empty_variables(Self::augment_args(clap::Command::new("start")));
+        let read =
+            command.try_get_matches_from(["start"]).and_then(|it| Self::from_arg_matches(&it));
+        read.map_err(|error| {
+            let text = error.to_string();
+            CliError::usage(
+                text.lines().next().unwrap_or_default().trim_start_matches("error: "),
+                "correct its DYNAMO_ variable",
+            )
+        })
+    }
+}
+
+/// Environment files and container definitions leave unused variables empty.
+pub(crate) fn without_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty =
+        |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|v| v.is_empty());
+    let command = command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg });
+    command.mut_subcommands(without_empty_variables)
 }

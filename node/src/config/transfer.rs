@@ -40,6 +40,12 @@ impl Default for TransferSettings {
 
 impl TransferSettings {
     pub(super) fn check(&self) -> Result<(), CliError> {
+        if let Some(entry) =
+            self.rdma_devices.iter().find(|it| it.is_empty() || it.contains([',', ' ']))
+        {
+            let message = format!("transfer.rdma_devices: {entry:?} is not one port");
+            return Err(CliError::usage(message, "write them as [\"mlx5_0\", \"mlx5_1:1\"]"));
+        }
         if self.connections <= CONNECTIONS_MAX {
             return Ok(());
         }

@@ -1,6 +1,7 @@
 //! What the machine offers to a node with this configuration and this process's limits.
 
 use crate::admin::types::Check;
+use crate::bind;
 use crate::config::{Config, Kind, NvmeSize};
 use crate::engines;
 use crate::limits::Memory;
@@ -48,7 +49,13 @@ async fn gpus(config: &Config) -> Check {
         config.engine.0.iter().any(|it| matches!(it.kind, Kind::Guest(_)) && it.url.is_empty());
     let listed = match output(&mut command, PROGRAM_WITHIN).await {
         Ok(listed) => listed,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+        // A folder on PATH that cannot be read hides that it is absent.
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
+            ) =>
+        {
             let remedy = "install NVIDIA's driver with nvidia-smi, unless the engine is built for other hardware";
             return Check::fine("gpus", "no NVIDIA driver").unless(wanted, remedy);
         }
@@ -197,6 +204,19 @@ async fn clock() -> Check {
             "clock",
             "timedatectl cannot tell whether it is synchronised; it is compared with each peer's",
         ),
+    }
+}
+
+/// Whether a node could listen where it is configured to.
+pub(crate) fn ports(config: &Config) -> Check {
+    let (cluster, http) = (config.cluster.listen, config.http.listen);
+    let tcp = |listener, address| {
+        std::net::TcpListener::bind(address).map_err(|error| bind::fault(listener, address, &error))
+    };
+    let bound = transfer::Sockets::bind(cluster, config.transfer.udp).map_err(bind::transfer_fault);
+    match bound.and(tcp(bind::Listener::ClusterTcp, cluster)).and(tcp(bind::Listener::Http, http)) {
+        Ok(_) => Check::fine("ports", format!("{http}, {cluster} and the next are free")),
+        Err(error) => Check::fine("ports", error.message()).unless(true, error.help()),
     }
 }
 

@@ -28,10 +28,6 @@ async fn check(members: &Members, transfer: &Transfer, view: &MemberView) -> Che
     let name = format!("peer {}", view.node.short());
     let reach =
         "check that it runs, and that its cluster port (UDP and TCP) and the next (TCP) are open";
-    if !matches!(view.state, MemberState::Alive | MemberState::Draining) {
-        return Check::fine(name, state_name(view.state))
-            .unless(true, format!("{reach}; or run `dynamo-node nodes remove`"));
-    }
     if view.version.is_some_and(|version| version <= VERSION_6) {
         return Check::fine(
             name,
@@ -41,7 +37,16 @@ async fn check(members: &Members, transfer: &Transfer, view: &MemberView) -> Che
     }
     let rate = match transfer.measure(view.node, &members.roster.addresses(&view.node)).await {
         Ok(rate) => rate,
-        Err(why) => return Check::fine(name, why).unless(true, reach),
+        // A member that has just joined is not alive yet, so the state alone proves nothing.
+        Err(why) => {
+            let gone = if view.state == MemberState::Dead {
+                ", or remove it if it is gone for good"
+            } else {
+                ""
+            };
+            return Check::fine(name, format!("{}: {why}", state_name(view.state)))
+                .unless(true, format!("{reach}{gone}"));
+        }
     };
     let path = transfer.paths().into_iter().find(|path| path.node == view.node);
     let way = path.as_ref().and_then(block_path).unwrap_or_default();
@@ -51,7 +56,8 @@ async fn check(members: &Members, transfer: &Transfer, view: &MemberView) -> Che
         way.address.map(|address| format!(" with {} connections to {address}", way.connections)),
     );
     found.extend(ahead.map(|ms| format!(", clock {ms:+} ms")));
-    let check = match way.why {
+    // What this node lacks has a line of its own.
+    let check = match way.why.filter(|why| !why.starts_with("no RDMA here")) {
         Some(why) => Check::warning(name, &format!("{found}: {why}")),
         None => Check::fine(name, found),
     };

@@ -17,6 +17,15 @@ pub(crate) fn check(config: &EngineConfig) -> Result<(), CliError> {
         }
         Kind::Guest(kind) => {
             let program = config.server.command.first().map_or(kind.name(), String::as_str);
+            if let Some(address) =
+                config.server.nixl.filter(|it| std::net::TcpListener::bind((it.ip(), 0)).is_err())
+            {
+                let message = format!(
+                    "engine.server.nixl: {} is not an address of this machine",
+                    address.ip()
+                );
+                return Err(CliError::new(message, "`ip address` lists them"));
+            }
             if !is_installed(program, config) {
                 return Err(CliError::new(
                     format!("cannot find the engine's program {program}"),

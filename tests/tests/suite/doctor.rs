@@ -35,16 +35,13 @@ fn a_machine_is_checked_for_a_configuration() {
             std::fs::set_permissions(folder.path().join(name), PermissionsExt::from_mode(0o755))
                 .unwrap();
         }
-        std::fs::write(
-            bench.path("node.toml"),
-            format!("node.data_dir = {:?}\n{config}", bench.path("data")),
-        )
-        .unwrap();
+        std::fs::write(bench.path("node.toml"), config).unwrap();
         let mut command = std::process::Command::new(binary());
         let ran = command
             .args(["doctor", "--json", "--config"])
             .arg(bench.path("node.toml"))
             .env("PATH", folder.path())
+            .env("DYNAMO_DATA_DIR", bench.path("data"))
             .output()
             .unwrap();
         let [stdout, stderr] = [ran.stdout, ran.stderr].map(|it| String::from_utf8(it).unwrap());
@@ -55,6 +52,7 @@ fn a_machine_is_checked_for_a_configuration() {
         assert_eq!(check(&plain, name)["ok"], true, "{name}");
     }
     says(&check(&plain, "disk"), "found", "MB/s");
+    says(&check(&plain, "disk"), "found", bench.path("data").to_str().unwrap());
     assert!(!bench.path("data").exists());
 
     let vllm = "engine.kind = 'vllm'\nengine.model = 'builtin'";
@@ -75,6 +73,12 @@ fn a_machine_is_checked_for_a_configuration() {
     says(&check(&greedy, "memory"), "remedy", "lower dram.mib");
     says(&check(&greedy, "disk"), "remedy", "lower nvme.mib");
     assert_eq!(check(&greedy, "rdma")["ok"], false);
+    says(&check(&doctor("cluster.listen = '192.0.2.1:7600'", &[]), "ports"), "found", "192.0.2.1");
+    let foreign =
+        doctor(&format!("{vllm}\nengine.server.nixl = '192.0.2.1:5600'"), &[("vllm", "")]);
+    says(&check(&foreign, "engine"), "found", "not an address of this machine");
+    doctor(&format!("{vllm}\nengine.server.nixl = 7601"), &[]).refused_with(2, &["has that port"]);
+    doctor("transfer.rdma_devices = ['a,b']", &[]).refused_with(2, &["transfer.rdma_devices"]);
     doctor("transfer.connections = 65", &[]).refused_with(2, &["transfer.connections"]);
     doctor("engine.server.nixl = 5600", &[]).refused_with(2, &["engine.server.nixl"]);
 }

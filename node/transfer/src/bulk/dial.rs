@@ -9,6 +9,7 @@ use crate::alpn::Alpn;
 use crate::paths::doubled;
 use crate::probe::Scratch;
 use crate::rdma::{self, Rdma};
+use crate::sockets::tls_addr;
 use crate::tls::Rule;
 use crate::transfer::Inner;
 use crate::{clock, connections, hello, tcp};
@@ -78,7 +79,9 @@ impl Dialler {
         let stats = known.stats.get_or_insert_default();
         let why = match why.contains("NoApplicationProtocol") {
             true => "its release has no bulk connections; upgrade it".into(),
-            false => format!("no bulk connection: {why}; open the TCP port above its cluster port"),
+            false => format!(
+                "no bulk connection: {why}; if the peer is well, open the TCP port above its cluster port"
+            ),
         };
         tracing::debug!(peer = %self.pool.node.short(), "{why}");
         (stats.carrier, stats.address, stats.why) = (None, None, Some(why));
@@ -175,7 +178,7 @@ impl Dialler {
             self.pool.note(|stats| stats.clock_ahead_ms = Some(ahead));
             Ok(Greeted { records, terms, same_site: ours.contact.site == theirs.contact.site })
         };
-        let silent = |_| Err(format!("no answer from {addr}"));
+        let silent = |_| Err(format!("no answer from {}", tls_addr(addr).unwrap_or(addr)));
         tokio::time::timeout(inner.limits.connect * 2, greeting).await.unwrap_or_else(silent)
     }
 
