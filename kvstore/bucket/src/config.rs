@@ -47,12 +47,13 @@ impl Config {
     pub fn check(&self) -> Result<(), String> {
         match self.url.is_empty() || self.folder().is_some() && self.keep_days > 0 {
             true => Ok(()),
-            false => self.client().map(drop).map_err(|error| error.to_string()),
+            false => self.client(0).map(drop).map_err(|error| error.to_string()),
         }
     }
 
-    /// The store and the path in it. Nothing is sent yet.
-    pub(crate) fn client(&self) -> Result<Opened, Box<dyn std::error::Error>> {
+    /// The store and the path in it. Nothing is sent yet. A request that is throttled or times out is repeated
+    /// so many times, after growing pauses.
+    pub(crate) fn client(&self, max_retries: usize) -> Result<Opened, Box<dyn std::error::Error>> {
         if self.keep_days == 0 {
             return Err("keep_days is 0".into());
         }
@@ -69,8 +70,7 @@ impl Config {
         }
         let (scheme, path) = ObjectStoreScheme::parse(&url)?;
         let _installed = rustls::crypto::ring::default_provider().install_default();
-        // Computing a block again is better than a long wait for it.
-        let retry = RetryConfig { max_retries: 1, ..RetryConfig::default() };
+        let retry = RetryConfig { max_retries, ..RetryConfig::default() };
         macro_rules! build {
             ($builder:ty) => {{
                 let mut builder = <$builder>::from_env().with_url(url).with_retry(retry);

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)] // does I/O
 
 mod config;
+mod health;
 mod object;
 mod sweep;
 
@@ -10,11 +11,12 @@ pub use config::Config;
 
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
+use health::Health;
 use kernels::Pool;
 use kvstore::Search;
 use object::{HEAD_MAX, Head, Seal};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 use parking_lot::Mutex;
 use protocol::block::{BlockKey, SignedDigest, SlotRef};
 use protocol::disk::DiskBlock;
@@ -24,13 +26,17 @@ use protocol::trust::UnixTime;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
-/// Longest single operation, and longest search for a prompt.
-const WITHIN: Duration = Duration::from_secs(30);
+/// Longest operation on a folder. The clients of other stores have the option `timeout`.
+const FOLDER_WITHIN: Duration = Duration::from_secs(30);
 const SEARCH_WITHIN: Duration = Duration::from_secs(2);
-/// After a failure nothing is written for so long, and nothing is searched until a write succeeds.
-const REST: Duration = Duration::from_secs(5);
+/// A block waits so long for a bucket that fails, and looks so often. Those behind it wait in the block manager.
+const UPLOAD_WITHIN: Duration = Duration::from_secs(60);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Computing a block again is better than a long wait for it, but nobody waits for a sweep.
+const RETRIES: usize = 1;
+const SWEEP_RETRIES: usize = 8;
 const AT_ONCE: usize = 16;
 
 /// What the bucket must know of the cluster.
@@ -44,23 +50,23 @@ pub trait Cluster: Send + Sync {
     fn now(&self) -> UnixTime;
 }
 
-#[derive(Default)]
-struct Health {
-    /// The last failure, until a write succeeds.
-    failure: Option<(Instant, String)>,
-    /// Blocks by outcome.
-    counts: BTreeMap<&'static str, u64>,
-}
-
 /// A cluster's objects in one store.
 pub struct Bucket {
     store: Box<dyn ObjectStore>,
+    /// The same store, with more retries.
+    sweeper: Box<dyn ObjectStore>,
+    within: Duration,
+    /// Whether a version in the answer to a write means that old ones are kept. GCS always tells one.
+    tells_versioning: bool,
     /// The folder of this cluster's objects.
     root: Path,
     seal: Arc<Seal>,
     keep_days: u32,
     cluster: Box<dyn Cluster>,
     health: Mutex<Health>,
+    failing: Notify,
+    /// Blocks by outcome.
+    counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 impl Bucket {
@@ -70,31 +76,49 @@ impl Bucket {
         secret: &[u8; 32],
         cluster: Box<dyn Cluster>,
     ) -> Result<Self, String> {
-        let (store, path) = config.client().map_err(|error| error.to_string())?;
+        let (store, path) = config.client(RETRIES).map_err(|error| error.to_string())?;
+        let (sweeper, _) = config.client(SWEEP_RETRIES).map_err(|error| error.to_string())?;
         let name =
             blake3::Hash::from(blake3::derive_key("dynamo-node 2026-12 object folder", secret));
         let root = path.parts().chain([name.to_hex()[..32].to_owned().into()]).collect();
         let (seal, keep_days) = (Arc::new(Seal::new(secret)), config.keep_days);
-        Ok(Self { store, root, seal, keep_days, cluster, health: Mutex::default() })
+        let within = config.folder().map_or(Duration::MAX, |_| FOLDER_WITHIN);
+        let (tells_versioning, (health, failing, counts)) =
+            (!config.url.starts_with("gs:"), Default::default());
+        Ok(Self {
+            store,
+            sweeper,
+            within,
+            tells_versioning,
+            root,
+            seal,
+            keep_days,
+            cluster,
+            health,
+            failing,
+            counts,
+        })
     }
 
     fn count(&self, outcome: &'static str) {
-        *self.health.lock().counts.entry(outcome).or_default() += 1;
+        *self.counts.lock().entry(outcome).or_default() += 1;
     }
 
     /// Blocks by outcome, since the start.
     pub fn counts(&self) -> [(&'static str, u64); 6] {
-        let health = self.health.lock();
+        let counts = self.counts.lock();
         let names = ["written", "not_written", "read", "corrupt", "purged", "deleted"];
-        names.map(|name| (name, health.counts.get(name).copied().unwrap_or(0)))
+        names.map(|name| (name, counts.get(name).copied().unwrap_or(0)))
     }
 
-    /// Why it fails now, with the remedy.
+    /// Why it is not read or written now, with the remedy.
     pub fn failure(&self) -> Option<String> {
-        let (_, why) = self.health.lock().failure.clone()?;
-        Some(format!(
-            "the bucket fails, and the node goes on without it; check [bucket] and its credentials: {why}"
-        ))
+        self.health.lock().failure()
+    }
+
+    /// All that its operator should mend.
+    pub fn warnings(&self) -> Vec<String> {
+        self.health.lock().warnings()
     }
 
     /// The folder of this cluster's objects.
@@ -102,16 +126,31 @@ impl Bucket {
         self.root.as_ref()
     }
 
-    /// Returns when a write has succeeded, which shows that the bucket exists and the credentials work.
-    pub async fn check(&self) {
-        let path = self.root.parts().chain(["check".into()]).collect();
-        while self.put(&path, Vec::new()).await.is_none() {
-            tokio::time::sleep(REST).await;
+    /// Checks the rights at once, and again for as long as the bucket fails. Only a write shows that all is well: a
+    /// bucket that does not exist reads like an empty one. Never returns.
+    pub async fn watch(&self) {
+        let mut first = true;
+        loop {
+            if self.put(&self.named("check"), Vec::new()).await.is_some() {
+                self.health.lock().checked();
+                if std::mem::take(&mut first) {
+                    let failure = self.may_sweep().await.err();
+                    self.health.lock().swept(failure.as_deref());
+                }
+            }
+            loop {
+                let rest = self.health.lock().rest();
+                match rest {
+                    Some(rest) => break tokio::time::sleep(rest).await,
+                    None => self.failing.notified().await,
+                }
+            }
         }
     }
 
-    fn rests(&self) -> bool {
-        self.health.lock().failure.as_ref().is_some_and(|(since, _)| since.elapsed() < REST)
+    /// An object that is not a block.
+    fn named(&self, name: &str) -> Path {
+        self.root.parts().chain([name.into()]).collect()
     }
 
     fn path(&self, key: &BlockKey) -> Path {
@@ -121,51 +160,63 @@ impl Bucket {
             .collect()
     }
 
-    /// `None` if the object is absent or the operation fails.
+    /// `None` if the object is absent.
+    async fn run<T>(
+        &self,
+        operation: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<Option<T>, String> {
+        // The client panics at some settings that it cannot put into a request.
+        let operation = std::panic::AssertUnwindSafe(operation).catch_unwind();
+        match tokio::time::timeout(self.within, operation).await {
+            Ok(Ok(Ok(value))) => Ok(Some(value)),
+            Ok(Ok(Err(object_store::Error::NotFound { .. }))) => Ok(None),
+            Ok(Ok(Err(error))) => Err(error.to_string()),
+            Ok(Err(_)) => {
+                Err("an option or credential has a character that HTTP does not allow".into())
+            }
+            Err(_) => Err(format!("no answer within {} s", self.within.as_secs())),
+        }
+    }
+
+    /// The same, and `None` if it fails, which takes the bucket out of use.
     async fn attempt<T>(
         &self,
         operation: impl Future<Output = object_store::Result<T>>,
     ) -> Option<T> {
-        // The client panics at some settings that it cannot put into a request.
-        let operation = std::panic::AssertUnwindSafe(operation).catch_unwind();
-        let why = match tokio::time::timeout(WITHIN, operation).await {
-            Ok(Ok(Ok(value))) => return Some(value),
-            Ok(Ok(Err(object_store::Error::NotFound { .. }))) => return None,
-            Ok(Ok(Err(error))) => error.to_string(),
-            Ok(Err(_)) => "an option or credential has a character that HTTP does not allow".into(),
-            Err(_) => format!("no answer within {} s", WITHIN.as_secs()),
-        };
-        self.failed(why);
-        None
+        self.run(operation).await.map_err(|why| self.failed(&why)).ok()?
     }
 
-    fn failed(&self, why: String) {
-        let why = why.chars().filter(|c| !c.is_control()).take(400).collect();
-        let first = self.health.lock().failure.replace((Instant::now(), why)).is_none();
-        self.failure().iter().filter(|_| first).for_each(|text| tracing::warn!("{text}"));
+    fn failed(&self, why: &str) {
+        self.health.lock().failed(why);
+        self.failing.notify_one();
     }
 
-    /// Only a write shows that all is well: a bucket that does not exist reads like an empty one.
-    async fn put(&self, path: &Path, object: Vec<u8>) -> Option<()> {
+    async fn put(&self, path: &Path, object: impl Into<PutPayload>) -> Option<()> {
+        // "Not found" is the bucket then.
         let put = async { Ok(self.store.put(path, object.into()).await) };
-        self.attempt(put).await?.map_err(|error| self.failed(error.to_string())).ok()?;
-        if self.health.lock().failure.take().is_some() {
-            tracing::info!("the bucket works again");
-        }
+        let done =
+            self.attempt(put).await?.map_err(|error| self.failed(&error.to_string())).ok()?;
+        self.health.lock().versioned =
+            self.tells_versioning && done.version.is_some_and(|it| it != "null");
         Some(())
     }
 
     /// `Some(None)` for an object that does not open.
-    async fn head(&self, key: &BlockKey) -> Option<Option<Head>> {
-        let start = self.attempt(self.store.get_range(&self.path(key), 0..HEAD_MAX)).await?;
-        Some(self.seal.head(key, &mut start.to_vec()))
+    async fn head(
+        &self,
+        store: &dyn ObjectStore,
+        key: &BlockKey,
+    ) -> Result<Option<Option<Head>>, String> {
+        let start = self.run(store.get_range(&self.path(key), 0..HEAD_MAX)).await?;
+        Ok(start.map(|start| self.seal.head(key, &mut start.to_vec())))
     }
 
     /// How many of a prompt's `keys` it has from the first on, as far as is found `within` this time; and how
     /// long its first answer took. Where the model needs a checkpoint, the keys found end at one.
     pub async fn search(&self, keys: &[BlockKey], within: Duration) -> (usize, Duration) {
         let has = async |key: BlockKey| {
-            let head = self.head(&key).await;
+            let head =
+                self.head(&*self.store, &key).await.map_err(|why| self.failed(&why)).ok().flatten();
             head.as_ref().filter(|head| head.is_none()).inspect(|_| self.count("corrupt"));
             head.flatten().is_some_and(|head| self.is_current(&head))
         };
@@ -178,7 +229,7 @@ impl Bucket {
         };
         let _ = tokio::time::timeout(within.min(SEARCH_WITHIN), rounds).await;
         if first.is_none() && within >= SEARCH_WITHIN {
-            self.failed(format!("no answer within {} s", SEARCH_WITHIN.as_secs()));
+            self.failed(&format!("no answer within {} s", SEARCH_WITHIN.as_secs()));
         }
         (search.usable(), first.unwrap_or(began.elapsed()))
     }
@@ -250,21 +301,29 @@ impl Bucket {
         (op.blocks.len() >= AT_ONCE).then_some(op.block_bytes * read.max(1))
     }
 
-    /// Writes a block of `pool`, unless the bucket has just failed.
+    /// Writes a block of `pool`. It waits for a while if the bucket fails.
     pub async fn upload(&self, pool: &Arc<Pool>, upload: kvstore::Upload) {
         self.count(self.write(pool, upload).await.map_or("not_written", |()| "written"));
     }
 
     async fn write(&self, pool: &Arc<Pool>, upload: kvstore::Upload) -> Option<()> {
         let kvstore::Upload { from, block, tombstones, .. } = upload;
-        (!self.rests()).then_some(())?;
         let bytes = pool.reader(from.slot.0, from.generation.0).ok()?;
         let (path, mark) = (self.path(&block.key), self.cluster.purge_mark(&block, tombstones));
         let (head, seal, mut salt) =
             (Head { block, unix: self.cluster.now().0, mark }, self.seal.clone(), [0; 32]);
         getrandom::fill(&mut salt).ok()?;
-        let object =
-            tokio::task::spawn_blocking(move || seal.close(&head, &bytes, &salt)).await.ok()??;
-        self.put(&path, object).await
+        let close = move || Some((PutPayload::from(seal.close(&head, &bytes, &salt)?), head));
+        let ((object, head), began) =
+            (tokio::task::spawn_blocking(close).await.ok()??, Instant::now());
+        // The sweep of a purge may be over by the time that the bucket takes the block.
+        while began.elapsed() < UPLOAD_WITHIN && !self.is_purged(&head) {
+            if self.failure().is_none() && self.put(&path, object.clone()).await.is_some() {
+                self.health.lock().written();
+                return Some(());
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        None
     }
 }

@@ -159,6 +159,10 @@ impl BlockRoutes {
             purge: tombstone.into(),
             confirmed,
             pending: Pending::of(open),
+            bucket: self.bucket.as_ref().map(|it| {
+                if it.has_confirmed(tombstone.id) { "confirmed" } else { "pending" }.into()
+            }),
+            warnings: self.bucket.iter().flat_map(|it| it.store.warnings()).collect(),
             ..Receipt::default()
         }
     }
@@ -224,7 +228,7 @@ async fn purge(State(parts): Parts, uri: Uri, Json(which): Json<Which>) -> Answe
         parts.named(&which)?,
         Clock::unix().0,
     );
-    let warnings = parts.unknown_tenant(&tombstone.blocks).await.into_iter().collect();
+    let unknown = parts.unknown_tenant(&tombstone.blocks).await;
     let removed = parts.tables.purge(tombstone.clone()).await.map_err(failed)?;
     parts.bucket.iter().for_each(|bucket| bucket.purged.notify_one());
     let receipt =
@@ -233,7 +237,7 @@ async fn purge(State(parts): Parts, uri: Uri, Json(which): Json<Which>) -> Answe
         blocks_here: Some(removed),
         guest_engines: Some(parts.guest_engines()),
         not_covered: parts.stored_responses(&tombstone.blocks).await.into_iter().collect(),
-        warnings,
+        warnings: unknown.into_iter().chain(receipt.warnings).collect(),
         ..receipt
     };
     parts.events.publish(Event::PurgeReceipt(receipt.clone()));

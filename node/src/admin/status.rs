@@ -173,13 +173,13 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
     let Local { members, engines, context, pools, bucket, drain, .. } = &*sources.requests.local;
     let (paths, index, reach) =
         (sources.requests.transfer.paths(), context.index.stats(), members.reach.read().clone());
+    let failures = bucket.iter().flat_map(|it| it.store.warnings()).chain(sources.audit.failure());
     let bucket = bucket.as_ref().map(|bucket| types::Bucket {
         folder: bucket.store.folder().into(),
         failure: bucket.store.failure(),
         latency_ms: bucket.price.lock().latency_ms(),
         blocks: bucket.store.counts().map(|(outcome, count)| (outcome.into(), count)).into(),
     });
-    let failures = bucket.iter().filter_map(|it| it.failure.clone()).chain(sources.audit.failure());
     let work = drain.work(engines.attempts());
     let nodes = members.views.read().values().map(|view| member(view, &paths)).collect();
     let jobs = sources.requests.jobs.list().into_iter();

@@ -341,6 +341,9 @@ responses! {
         blocks_here: Option<u64>,
         confirmed: Vec<String>,
         pending: Vec<Pending>,
+        /// `pending` until a sweep has left none of its objects, then `confirmed`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        bucket: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         guest_engines: Option<Vec<String>>,
         #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -14,14 +14,16 @@ use protocol::time::Span;
 use protocol::trust::UnixTime;
 use router::BucketPrice;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tiers::Records;
 use tokio::sync::{Notify, mpsc};
 
-/// On average, one member sweeps this often.
-const SWEEP_EVERY: Duration = Duration::from_secs(3600);
-/// Pause before the first sweep, and after one that failed or followed a purge.
-const SWEEP_AGAIN: Duration = Duration::from_secs(60);
+/// A member sweeps if none has begun to for so long. Each looks after a random pause of up to `LOOK_EVERY`.
+const SWEEP_AFTER: Duration = Duration::from_secs(50 * 60);
+const LOOK_EVERY: Duration = Duration::from_secs(10 * 60);
+/// Pause before the first look, and after a sweep that failed or followed a purge.
+const SWEEP_AGAIN: Duration = Duration::from_secs(30);
 /// After a purge, nodes write the blocks again that have passed to another session. A sweep at the same time
 /// could read the old object and delete the new one.
 const REWRITE_WITHIN: Duration = Duration::from_secs(5);
@@ -56,6 +58,8 @@ pub(crate) struct Bucket {
     pub(crate) price: Mutex<BucketPrice>,
     /// Notified after a purge that was ordered here.
     pub(crate) purged: Notify,
+    /// So many purges have left no object.
+    swept: AtomicU64,
     cluster: Cluster,
     records: Arc<Records>,
     events: Events,
@@ -88,7 +92,8 @@ impl Bucket {
             bucket::Bucket::open(config, &membership.salt_root.1, Box::new(cluster.clone()));
         let store = store.map_err(unusable)?;
         let (price, purged) = Default::default();
-        Ok(Some(Arc::new(Self { store, price, purged, cluster, records, events })))
+        let swept = AtomicU64::new(get(&records, "bucket", b"swept").ok().flatten().unwrap_or(0));
+        Ok(Some(Arc::new(Self { store, price, purged, swept, cluster, records, events })))
     }
 
     /// How many of a prompt's `keys` it has from the first on, if reading all their `bytes` is quicker than to
@@ -118,27 +123,59 @@ impl Bucket {
         }
     }
 
-    /// Checks the rights at once, then sweeps after each purge that is ordered here, and now and then.
+    /// Whether the objects of this purge are known to be gone.
+    pub(crate) fn has_confirmed(&self, purge: u128) -> bool {
+        self.cluster
+            .purges
+            .purges()
+            .after(self.swept.load(Ordering::Relaxed))
+            .iter()
+            .all(|it| it.id != purge)
+    }
+
+    pub(crate) async fn watch(self: Arc<Self>) {
+        self.store.watch().await;
+    }
+
+    /// Sweeps after each purge that is ordered here, and when it is this member's turn.
     pub(crate) async fn sweep(self: Arc<Self>) {
-        self.store.check().await;
-        let mut swept: u64 = get(&self.records, "bucket", b"swept").ok().flatten().unwrap_or(0);
-        let mut pause = SWEEP_AGAIN;
+        // A purge may have been ordered just before a restart.
+        let (mut pause, mut owed) =
+            (SWEEP_AGAIN, self.cluster.purges.purge_count() > self.swept.load(Ordering::Relaxed));
         loop {
             let ordered = tokio::time::timeout(pause, self.purged.notified()).await.is_ok();
             if ordered {
                 tokio::time::sleep(REWRITE_WITHIN).await;
             }
-            let tombstones = self.cluster.purges.purge_count();
-            let done = self.store.sweep(tombstones > swept).await;
-            // A write that was under way at a purge may land after the first sweep.
-            let members = self.cluster.members.all().count() as u32;
-            pause = if ordered || !done { SWEEP_AGAIN } else { SWEEP_EVERY * members };
-            if done && !ordered && tombstones > swept {
-                swept = tombstones;
-                let _ =
-                    tokio::task::block_in_place(|| put(&self.records, "bucket", b"swept", &swept));
-                self.events.publish(Event::BucketSwept { tombstones });
+            let (tombstones, ids) = {
+                let purges = self.cluster.purges.purges();
+                (purges.count(), purges.after(0).iter().fold(0, |ids, it| ids ^ it.id))
+            };
+            let mut open = tombstones > self.swept.load(Ordering::Relaxed);
+            if open && !ordered && self.store.is_rid_of(ids).await {
+                self.confirm(tombstones);
+                open = false;
             }
+            if ordered || owed || self.store.is_sweep_due(SWEEP_AFTER).await {
+                // A write that was under way at a purge may land after the first sweep.
+                owed = !self.store.sweep(open).await || ordered;
+                if open && !owed {
+                    self.store.note_rid_of(ids).await;
+                    self.confirm(tombstones);
+                }
+            }
+            let [random] = common::entropy().unwrap_or([u8::MAX]);
+            pause = if owed {
+                SWEEP_AGAIN
+            } else {
+                SWEEP_AGAIN.max(LOOK_EVERY * u32::from(random) / 255)
+            };
         }
+    }
+
+    fn confirm(&self, tombstones: u64) {
+        self.swept.store(tombstones, Ordering::Relaxed);
+        let _ = tokio::task::block_in_place(|| put(&self.records, "bucket", b"swept", &tombstones));
+        self.events.publish(Event::BucketSwept { tombstones });
     }
 }

@@ -111,7 +111,8 @@ fn receipt(it: &Receipt) -> String {
     let here = it
         .blocks_here
         .map(|blocks| format!("\nremoved on the node that was asked: {blocks} blocks"));
-    let notes = it.not_covered.iter().map(|what| format!("\nnot covered: {what}"));
+    let bucket = it.bucket.iter().map(|state| format!("\nbucket: {state}"));
+    let notes = bucket.chain(it.not_covered.iter().map(|what| format!("\nnot covered: {what}")));
     let notes = notes.chain(it.warnings.iter().map(|what| format!("\nwarning: {what}")));
     format!(
         "purge {} of {} at {}\nconfirmed: {}{}{}",

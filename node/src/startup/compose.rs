@@ -347,10 +347,10 @@ impl Composed {
         jobs.keep_running("purge-settle", &self.view.purges, Purges::settle);
         jobs.keep_running("removals", &self.removals, Removals::run);
         jobs.keep_running("usage", usage, Accounting::keep);
-        local
-            .bucket
-            .iter()
-            .for_each(|bucket| jobs.keep_running("bucket-sweep", bucket, Bucket::sweep));
+        if let Some(bucket) = &local.bucket {
+            jobs.keep_running("bucket-check", bucket, Bucket::watch);
+            jobs.keep_running("bucket-sweep", bucket, Bucket::sweep);
+        }
     }
 }
 

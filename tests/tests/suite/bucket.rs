@@ -1,5 +1,7 @@
 //! Object storage: a folder, a real S3 server, and servers that fail.
 
+mod faults;
+
 use crate::command::{Bench, free_ports, ports};
 use crate::kit::{Cluster, eventually, http, storing};
 use crate::prompts::text;
@@ -78,12 +80,11 @@ async fn blocks_in_a_folder_outlive_all_nodes_but_not_a_purge() {
     outlives_all_nodes_but_not_a_purge(&bench, &format!("url = {:?}", bench.path("bucket"))).await;
 }
 
-#[tokio::test]
-async fn so_do_blocks_on_an_s3_server_and_missing_rights_are_named() {
-    let Some(minio) = skip::unless_program("minio") else { return };
-    let (bench, (port, console)) = (Bench::new(), ports());
+/// A MinIO with the bucket `blocks`, and its port.
+async fn minio(program: &Path, bench: &Bench) -> (tokio::process::Child, u16) {
+    let (port, console) = ports();
     std::fs::create_dir_all(bench.path("s3/blocks")).unwrap();
-    let _server = tokio::process::Command::new(minio)
+    let server = tokio::process::Command::new(program)
         .args(["server", "--address", &format!("127.0.0.1:{port}")])
         .args(["--console-address", &format!("127.0.0.1:{console}")])
         .arg(bench.path("s3"))
@@ -100,6 +101,14 @@ async fn so_do_blocks_on_an_s3_server_and_missing_rights_are_named() {
         health.send().await.ok()?.error_for_status().ok()
     })
     .await;
+    (server, port)
+}
+
+#[tokio::test]
+async fn so_do_blocks_on_an_s3_server_and_missing_rights_are_named() {
+    let Some(program) = skip::unless_program("minio") else { return };
+    let bench = Bench::new();
+    let (_server, port) = minio(program.as_ref(), &bench).await;
     outlives_all_nodes_but_not_a_purge(&bench, &s3(port, "blocks", PASSWORD)).await;
     for (bucket, password, cause) in
         [("blocks", "wrong", "403"), ("absent", PASSWORD, "NoSuchBucket")]
@@ -124,6 +133,19 @@ async fn a_purge_leaves_the_objects_that_another_session_sent_too() {
     counted(&first, "deleted", 20).await;
     let second = cluster(&bench, "a", &bucket).await;
     assert_eq!(second.turn(0, "kept", &kept, json!({})).await.1, (tokens - 1) / 16 * 16);
+}
+
+#[tokio::test]
+async fn old_objects_are_deleted_and_young_ones_stay() {
+    let bench = Bench::new();
+    let node = cluster(&bench, "a", &format!("url = {:?}", bench.path("bucket"))).await;
+    let blocks = written(&node, "s", &text(1, 1500)).await as usize;
+    let last_month = std::time::SystemTime::now() - std::time::Duration::from_secs(30 * 86_400);
+    for path in &objects(&bench.path("bucket"))[..10] {
+        std::fs::File::open(path).unwrap().set_modified(last_month).unwrap();
+    }
+    counted(&node, "deleted", 10).await;
+    assert_eq!(objects(&bench.path("bucket")).len(), blocks - 10);
 }
 
 #[test]
