@@ -19,3 +19,17 @@ fn idle_time_is_not_saved_up() {
     assert_eq!(throttle.reserve(later, 1000), later);
     assert_eq!(throttle.reserve(later, 1000), later + Duration::from_secs(1));
 }
+
+#[test]
+fn a_coarse_timer_does_not_lower_the_rate() {
+    let (throttle, began) = (Throttle::new(500_000_000), Instant::now());
+    let mut now = began;
+    for _ in 0..10_000 {
+        let start = throttle.reserve(now, 50_000);
+        if start > now {
+            now = start + Duration::from_millis(2);
+        }
+    }
+    let took = (now - began).as_millis();
+    assert!((997..=1003).contains(&took), "500 MB took {took} ms");
+}
