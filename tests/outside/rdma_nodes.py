@@ -148,28 +148,28 @@ def equal_tokens_a_killed_holder_and_its_restart():
         assert fetches(holder, reader) > TOKENS // 16 * BLOCK
 
 
-def falls_back(settings, wrapper, remedy):
+def falls_back(settings, wrapper, line, remedy):
     with nodes(settings, wrapper) as (holder, reader):
         fetches(holder, reader)
         checks = reader.doctor()
-        assert remedy in str([it["remedy"] for it in checks.values()]) and not checks["peer"]["ok"], checks
+        assert not checks[line]["ok"] and remedy in checks[line]["remedy"], checks
         assert reader.path(holder)["via"] == "encrypted-tcp" and reader.path(holder)["why"], reader.path(holder)
         assert fetches(holder, reader) < BLOCK
 
 
 def on_one_side_only():
-    falls_back("", (), "set it on both nodes")
+    falls_back("", (), "peer", "set it on both nodes")
 
 
 def no_library():
     [library] = glob.glob("/usr/lib/*/libibverbs.so.1")
     hidden = ["unshare", "--mount", "--propagation", "unchanged", "sh", "-c", f'mount --bind /dev/null {library} && exec "$@"', "sh"]
-    falls_back(rdma("rxe1"), hidden, "install the package ibverbs-providers")
+    falls_back(rdma("rxe1"), hidden, "rdma", "install the package ibverbs-providers")
 
 
 def low_lock_limit():
     # Enough for the test blocks, but not for the DRAM tier.
-    falls_back(rdma("rxe1"), ["prlimit", f"--memlock={8 << 20}", "setpriv", "--bounding-set", "-ipc_lock"], "LimitMEMLOCK=infinity")
+    falls_back(rdma("rxe1"), ["prlimit", f"--memlock={8 << 20}", "setpriv", "--bounding-set", "-ipc_lock"], "locked", "LimitMEMLOCK=infinity")
 
 
 def attempt(test):

@@ -109,10 +109,11 @@ def transports(commands, mib):
         print(f"{ARMS.get(arm, arm):32}{rate:6.2f}{cpu:10.3f}{share:>14}{f'{outside:.1%}' if outside < 1 else '':>18}", flush=True)
 
 
-def into_the_engine(throttle):
+def into_the_engine(throttle, dram):
     """Prompts of 256 blocks of 1 MiB on mock engines, which copy and hash real bytes."""
-    config = '[engine]\nkind = "mock"\n[engine.mock]\nblock_kib = 1024\nkv_tokens = 4608\n[dram]\nmib = 4096\n[nvme]\nmib = 0\n'
-    config += f"[placement]\nassume_bandwidth_mb_s = 100000.0\n[transfer]\nthrottle_mb_s = {throttle}\n"
+    config = f'[engine]\nkind = "mock"\n[engine.mock]\nblock_kib = 1024\nkv_tokens = 4608\n[dram]\nmib = {dram}\n[nvme]\nmib = 0\n'
+    # The prefill is slow, because a node stops a fetch that takes longer than computing.
+    config += f"[engine.mock.timing]\nprefill_linear_ms = 0.5\n[placement]\nassume_bandwidth_mb_s = 100000.0\n[transfer]\nthrottle_mb_s = {throttle}\n"
     with tempfile.TemporaryDirectory() as scratch, ExitStack() as stack:
         folder, nodes, first = Path(scratch), [], free_port()
         (folder / "node.toml").write_text(config)
@@ -155,9 +156,10 @@ def main():
     for mib in (1, 16) if arms else ():
         transports(commands, mib)
     if not CHOSEN or "engine" in CHOSEN:
-        print(f"\n{'256 MiB, ms':12}{'transfer':>9}{'DRAM to engine':>16}{'both':>12}{'of the slower leg':>19}")
-        for throttle in (0, 1250, 500):
-            into_the_engine(throttle)
+        for tier, dram in (("full", 768), ("still growing", 4096)):
+            print(f"\nDRAM tier {tier}\n{'256 MiB, ms':12}{'transfer':>9}{'DRAM to engine':>16}{'both':>12}{'of the slower leg':>19}")
+            for throttle in (0, 1250, 500):
+                into_the_engine(throttle, dram)
 
 
 main()
