@@ -9,5 +9,6 @@ pub(crate) mod models;
 pub(crate) mod nvme;
 pub(crate) mod queue;
 mod relay;
+mod server_model;
 pub(crate) mod table;
 pub(crate) mod tiers;

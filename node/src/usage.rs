@@ -10,6 +10,8 @@ use crate::config::LiveConfig;
 use crate::database::get;
 use crate::tenants::Tenants;
 use common::CliError;
+use frontend::Want;
+use model::Conversation;
 use parking_lot::Mutex;
 use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Call, Reply, Usage, UsageKey};
@@ -132,6 +134,9 @@ pub(crate) struct Meter {
     key: Option<UsageKey>,
     model: String,
     counts: [u64; 4],
+    /// Tokens of the stream so far, and how many of them count as one.
+    streamed: u64,
+    scale: u32,
     /// Set if the tenant has a quota.
     quotas: Option<Arc<Tenants>>,
 }
@@ -141,17 +146,19 @@ impl Meter {
     pub(crate) fn new(
         usage: &Arc<Accounting>,
         prompt: &Prompt,
-        key: Option<String>,
+        want: &mut Want,
         quotas: Option<Arc<Tenants>>,
     ) -> Self {
-        let key = key.map(|key| UsageKey {
+        let scale = if want.in_bytes { Conversation::BYTES_PER_TOKEN } else { 1 };
+        let key = want.key.take().map(|key| UsageKey {
             day: today(),
             tenant: prompt.tenant.clone(),
             key,
             node: usage.peers.members.id,
             boot: usage.peers.members.incarnation.counter,
         });
-        Self { usage: usage.clone(), key, model: prompt.model.clone(), counts: [0; 4], quotas }
+        let (usage, model) = (usage.clone(), prompt.model.clone());
+        Self { usage, key, model, counts: [0; 4], streamed: 0, scale, quotas }
     }
 
     pub(crate) fn item(&mut self, item: &StreamItem) {
@@ -160,7 +167,10 @@ impl Meter {
             StreamItem::Started(it) => {
                 self.counts = [1, it.prompt.cached().into(), it.prompt.computed.into(), 0];
             }
-            StreamItem::Tokens(tokens) => self.counts[3] += tokens.len() as u64,
+            StreamItem::Tokens(tokens) => {
+                self.streamed += tokens.len() as u64;
+                self.counts[3] = self.streamed.div_ceil(self.scale.into());
+            }
             StreamItem::Finished(it) => {
                 self.counts = [
                     1,

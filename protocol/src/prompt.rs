@@ -137,6 +137,9 @@ pub enum StreamItem {
     /// The tokens from here on come from another attempt. Only an entry node says it, to its frontend.
     #[serde(skip)]
     Resumed(Box<Resumed>),
+    /// Replaces `PinsEnd` if the engine's blocks never leave it. Only an entry node says it, too.
+    #[serde(skip)]
+    NoPins,
 }
 
 /// An attempt's part in a handoff between the NixlConnectors of two vLLMs.

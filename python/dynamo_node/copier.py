@@ -15,7 +15,8 @@ import torch  # type: ignore[import-not-found]
 
 from . import cuda
 from .layout import Format, Layout, Unit
-from .worker import Memory, Mismatch
+from .session import Memory
+from .worker import Mismatch
 
 # Of one batch, unless a page is larger.
 BATCH_BYTES = 32 << 20

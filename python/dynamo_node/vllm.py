@@ -14,7 +14,8 @@ from . import vllm_cache
 from .copier import Copier
 from .layout import Layout
 from .scheduler import Copy, Scheduler
-from .worker import Worker, keep_telling
+from .session import keep_telling
+from .worker import Worker
 
 # Without this base, vLLM turns off its hybrid cache manager. Old versions have neither.
 SupportsHMA: Any = getattr(base, "SupportsHMA", object)

@@ -5,13 +5,13 @@ import json
 import math
 import re
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 import torch  # type: ignore[import-not-found]
 import vllm  # type: ignore[import-not-found]
 
 from .layout import Group, Layout
+from .weights import weights
 
 VERSION = tuple(int(number) for number in re.findall(r"\d+", vllm.__version__)[:2])
 OLDEST = (0, 32)
@@ -94,24 +94,6 @@ def layers(found: Layout, cache: Any, tensors: dict[str, Any]) -> dict[int, list
     return {it.id: of_group(cache.kv_cache_groups[it.id].layer_names) for it in (*found.full, *found.partial)}
 
 
-def weights(model: Any) -> str:
-    """A digest of samples from the weight files, so that models with one name do not share blocks."""
-    digest, path = hashlib.sha256(), Path(model.model)
-    if not path.exists():
-        import huggingface_hub  # type: ignore[import-not-found]
-
-        config = huggingface_hub.try_to_load_from_cache(model.model, "config.json", revision=model.revision)
-        path = Path(config).parent if isinstance(config, str) else path
-    files = [path] if path.is_file() else sorted(path.glob("*.safetensors")) or sorted(path.glob("*model*.bin"))
-    for file in files:
-        size = file.stat().st_size
-        with file.open("rb", buffering=0) as opened:
-            for sample in range(256):
-                opened.seek(size * sample // 256)
-                digest.update(opened.read(256))
-    return digest.hexdigest() if files else f"{model.model}@{model.revision}"
-
-
 def name(config: Any, cache: Any, found: Layout, tensors: dict[str, Any]) -> str:
     """All that must be equal for two engines' bytes to be equal. A change loses the blocks that are stored."""
     model, modules = config.model_config, config.compilation_config.static_forward_context
@@ -124,8 +106,10 @@ def name(config: Any, cache: Any, found: Layout, tensors: dict[str, Any]) -> str
     if any(group.state for group in found.partial):
         details.append(vllm.envs.VLLM_SSM_CONV_STATE_LAYOUT or "SD")
     if has_draft_layers(config):
-        details += [config.speculative_config.method, weights(config.speculative_config.draft_model_config)]
-    digest = hashlib.sha256(json.dumps([details, str(model.dtype), weights(model)], default=str).encode())
+        draft = config.speculative_config.draft_model_config
+        details += [config.speculative_config.method, weights(draft.model, draft.revision)]
+    details = [details, str(model.dtype), weights(model.model, model.revision)]
+    digest = hashlib.sha256(json.dumps(details, default=str).encode())
     return " ".join([f"vllm-{VERSION[0]}.{VERSION[1]}", *backends, str(cache.kv_cache_layout), digest.hexdigest()[:32]])
 
 

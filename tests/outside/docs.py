@@ -23,7 +23,7 @@ from common import UNSHARE, absent, no_namespaces, run_cases
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 MACHINES = ["10.0.0.1", "10.0.0.2"]
-SUITES = ["quick", "docs", "python", "vllm"]
+SUITES = ["quick", "docs", "python", "vllm", "sglang"]
 MARKS = ["not run", "runs with", "after", "before", "replace", "save as", "check"]
 # Blocks in these languages hold no commands.
 DATA = ["caddyfile", "ini", "json", "rust", "text", "toml"]

@@ -30,6 +30,10 @@ exec "$(command -v "$DYNAMO_TEST_VLLM")" "\$@"
 SCRIPT
         chmod +x "$machine/bin/vllm"
     fi
+    if [ -n "${DYNAMO_TEST_SGLANG:-}" ]; then
+        printf '#!/bin/sh\nexec "%s" "$@"\n' "$DYNAMO_TEST_SGLANG" >"$machine/bin/sglang"
+        chmod +x "$machine/bin/sglang"
+    fi
     chmod +x "$machine/checkout/dev"
     (
         export HF_HOME=${HF_HOME:-${XDG_CACHE_HOME:-$HOME/.cache}/huggingface} HF_HUB_OFFLINE=1
@@ -92,6 +96,11 @@ dynamo-node() {
 vllm() {
     [[ $* =~ --port\ ([0-9]+) ]]
     terminal vllm "curl -so /dev/null http://127.0.0.1:${BASH_REMATCH[1]}/health" vllm "$@"
+}
+
+sglang() {
+    [[ $* =~ --port\ ([0-9]+) ]]
+    terminal sglang "curl -so /dev/null http://127.0.0.1:${BASH_REMATCH[1]}/health" sglang "$@"
 }
 
 copy_join_token() { cp "$DOCS_SCRATCH/10.0.0.1/.local/share/dynamo-node/join-token" .; }

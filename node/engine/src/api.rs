@@ -32,6 +32,11 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
+    /// The most tokens that its running jobs may take together, if it fails them beyond that.
+    fn tokens_max(&self) -> Option<u64> {
+        None
+    }
+
     /// What `status` shows of it, as a JSON object. `warnings` lists what its operator should mend.
     fn details(&self) -> serde_json::Value {
         serde_json::json!({ "warnings": [] })

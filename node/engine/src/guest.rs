@@ -18,12 +18,13 @@ mod tests;
 pub use launch::{GuestKind, Launch, Launcher, Opened, Place, Settings};
 pub use server::{Endpoint, Server, ServerError};
 
-use crate::api::{Engine, EngineError, Health, Job};
+use crate::api::{Engine, Health, Job};
 use crate::meter::Meter;
 use cache::Cache;
 use connector::Connector;
+use dialect::Takes;
 use kernels::Pool;
-use model::{Matcher, ModelText, Processor};
+use model::{Conversation, Matcher, ModelText, Processor};
 use protocol::block::StorageNamespace;
 use protocol::event::EngineLoad;
 use protocol::hash::Token;
@@ -40,6 +41,9 @@ use tokio::task::AbortHandle;
 
 /// How long after its sockets a process that dies is seen to have ended.
 const EXIT_WITHIN: Duration = Duration::from_millis(200);
+
+/// More than any engine holds; the node takes some hundred bytes for each 64.
+const KV_TOKENS_MAX: u32 = 1 << 28;
 
 /// What a guest is told beside its server and its model.
 #[derive(Clone, Debug)]
@@ -76,12 +80,14 @@ struct Shared {
     server: Server,
     processor: Arc<Processor>,
     /// Turns text back into tokens.
-    matcher: Option<Matcher>,
+    matcher: Option<Arc<Matcher>>,
     /// What the server puts before every text prompt by itself.
     begins: Vec<Token>,
     state: Mutex<State>,
     /// Set by every piece of an answer.
     progress: AtomicBool,
+    /// Set when its last job has ended.
+    was_idle: AtomicBool,
     cache: Mutex<Cache>,
     connector: Option<Connector>,
     outbox: Outbox,
@@ -93,6 +99,10 @@ struct State {
     meter: Meter,
     /// Requests that failed since one last finished.
     failures: u32,
+    /// Jobs that have their first token.
+    answering: u32,
+    /// See [`Engine::tokens_max`].
+    tokens_max: Option<u64>,
     handoffs: nixl::Handoffs,
 }
 
@@ -138,32 +148,54 @@ fn random() -> u128 {
     u128::from_le_bytes(bytes)
 }
 
+impl Shared {
+    /// Tokens of the node's for one of the server's.
+    fn scale(&self) -> u32 {
+        if self.server.takes == Takes::Messages { Conversation::BYTES_PER_TOKEN } else { 1 }
+    }
+
+    /// The server's slots have turned out to share one context.
+    fn share_slots(&self) {
+        let (context, state) = (self.server.context, &mut *lock(&self.state));
+        let tokens = u64::from(context) * u64::from(self.scale());
+        if state.tokens_max.is_none_or(|known| known > tokens) {
+            tracing::info!(
+                "the server's slots share {context} tokens, so requests now wait for room; set \
+                 engine.server.kv_tokens to that to spare the first ones a second attempt"
+            );
+            state.tokens_max = Some(tokens);
+            self.outbox.tell(EngineEvent::Load(state.load));
+        }
+    }
+}
+
 impl Guest {
     /// Takes a moment, until its KV events and its connector are in use.
-    ///
-    /// # Errors
-    /// The model's tokenizer cannot turn the server's text back into tokens.
     pub async fn start(
         opened: Opened,
         model: &ModelText,
         config: &GuestConfig,
         events: Sender<EngineEvent>,
-    ) -> Result<Arc<Self>, EngineError> {
+    ) -> Arc<Self> {
         let Opened { mut server, process, listener } = opened;
-        let matcher = Matcher::new(model.tokenizer());
-        if matcher.is_none() && server.dialect.takes_text() {
-            let problem = "its tokenizer is neither byte-level nor has byte fallback".into();
-            return Err(EngineError::Setting { setting: "model", problem });
-        }
         server.context = config.context;
+        let (context, scale) = match server.takes {
+            Takes::Messages => (
+                config.context.saturating_mul(Conversation::CONTEXT_FACTOR),
+                Conversation::BYTES_PER_TOKEN,
+            ),
+            _ => (config.context, 1),
+        };
+        let kv_tokens = config.kv_tokens.saturating_mul(scale);
+        let blocks = |tokens: u32| tokens.max(context).div_ceil(config.storage.block_tokens);
         let spec = EngineSpec {
             engine: config.engine,
             kind: server.kind.name().into(),
             model: config.name.clone(),
             routing: model.routing(),
             storage: config.storage.clone(),
-            slots: config.kv_tokens.max(config.context).div_ceil(config.storage.block_tokens),
-            context: config.context,
+            slots: blocks(kv_tokens.saturating_add(server.host_tokens).min(KV_TOKENS_MAX)),
+            context,
             owns_kv: true,
         };
         let (sender, outgoing) = mpsc::unbounded_channel();
@@ -176,22 +208,25 @@ impl Guest {
         for lack in &server.lacking {
             tracing::warn!(engine = config.engine.0, "{lack}");
         }
-        let (seats, total_blocks) = (config.max_batch, spec.slots);
+        let (seats, total_blocks) = (config.max_batch, blocks(kv_tokens).min(spec.slots));
         let load = EngineLoad { seats, total_blocks, ..EngineLoad::default() };
         let state = State {
             health: Health::Healthy,
             load,
             meter: Meter::default(),
             failures: 0,
+            answering: 0,
+            tokens_max: server.quirks.may_share_slots.then_some(kv_tokens.into()),
             handoffs: Default::default(),
         };
         let shared = Arc::new(Shared {
             spec,
             processor: model.processor().clone(),
-            matcher,
+            matcher: Matcher::new(model.tokenizer()).map(Arc::new),
             begins: model.tokenizer().encode("", true),
             state: Mutex::new(state),
             progress: AtomicBool::new(false),
+            was_idle: AtomicBool::new(false),
             cache: Mutex::new(Cache::new(&server, connector.is_some(), outbox.clone())),
             server,
             connector,
@@ -220,7 +255,7 @@ impl Guest {
         });
         let guest = Arc::new(Self { shared, runtime, tasks: tasks.abort_handle() });
         events::until_connected(&guest.shared).await;
-        Ok(guest)
+        guest
     }
 }
 
@@ -264,6 +299,10 @@ impl Engine for Guest {
         possible && lock(state).handoffs.warning().is_none()
     }
 
+    fn tokens_max(&self) -> Option<u64> {
+        lock(&self.shared.state).tokens_max
+    }
+
     fn details(&self) -> Value {
         let Shared { server, cache, connector, state, .. } = &*self.shared;
         let (nixl, paused) = {
@@ -277,6 +316,7 @@ impl Engine for Guest {
             "url": server.endpoint.url.as_str(),
             "pid": server.pid,
             "version": server.version,
+            "prompts": server.takes,
             "kv_events": cache.is_exact(),
             "connector": connector.as_ref().map(Connector::figures),
             "nixl": server.nixl.then_some(nixl),

@@ -1,5 +1,5 @@
 //! The Python package of `python/`, with the CUDA copier in place of its native module. The binary holds a copy, so
-//! that vLLM's connector and policies need no installation.
+//! that the connector and policies need no installation.
 
 use std::ffi::OsString;
 use std::io;
@@ -10,7 +10,7 @@ macro_rules! package {
         [$(($file, include_bytes!(concat!("../../../python/dynamo_node/", $file)).as_slice())),*]
     };
 }
-const PACKAGE: [(&str, &[u8]); 13] = package!(
+const PACKAGE: [(&str, &[u8]); 17] = package!(
     "__init__.py",
     "backlog.py",
     "copier.py",
@@ -19,10 +19,14 @@ const PACKAGE: [(&str, &[u8]); 13] = package!(
     "layout.py",
     "learned.py",
     "link.py",
+    "pages.py",
     "policy.py",
     "scheduler.py",
+    "session.py",
+    "sglang.py",
     "vllm.py",
     "vllm_cache.py",
+    "weights.py",
     "worker.py"
 );
 const COPIER: (&str, &[u8]) = ("libcuda_copier.so", include_bytes!(env!("CUDA_COPIER")));

@@ -195,8 +195,10 @@ impl Answer {
         if let StreamItem::Resumed(resumed) = &item {
             self.told.resumed(resumed, self.translator.usage().output);
         }
-        if let StreamItem::PinsEnd(end) = item {
-            self.told.hints.iter_mut().for_each(|hint| hint.end_pins(end));
+        match item {
+            StreamItem::PinsEnd(end) => self.told.hints.iter_mut().for_each(|it| it.end_pins(end)),
+            StreamItem::NoPins => self.told.hints.iter_mut().for_each(Outcome::reject_pins),
+            _ => {}
         }
         let by_engine = matches!(&item, StreamItem::Finished(_));
         let mut pieces = Vec::new();

@@ -2,6 +2,7 @@
 
 use crate::format::Format;
 use futures::future::BoxFuture;
+use model::Conversation;
 use protocol::hash::{ClientSalt, PrefixHash, RoutingKey};
 use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Blocks, Done, Order};
@@ -152,6 +153,18 @@ pub struct ServedModel {
     pub format: Format,
 }
 
+impl ServedModel {
+    /// Tokens that the node counts for one of the model's: several, if its server renders messages itself.
+    pub(crate) fn scale(&self) -> u32 {
+        if self.model.is_stand_in() { Conversation::BYTES_PER_TOKEN } else { 1 }
+    }
+
+    /// So many of the node's tokens, in the unit in which clients are told the context.
+    pub(crate) fn listed(&self, tokens: u32) -> u32 {
+        tokens / if self.model.is_stand_in() { Conversation::CONTEXT_FACTOR } else { 1 }
+    }
+}
+
 /// What the caller wants beside the tokens; never changes them.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Want {
@@ -167,6 +180,8 @@ pub struct Want {
     pub key: Option<String>,
     /// Its tokens count against a quota.
     pub has_quota: bool,
+    /// Its answer comes as bytes, of which several count as one token.
+    pub in_bytes: bool,
     /// Its SLO class (`nvext.router.class`).
     pub class: Option<String>,
     /// Its own targets and labels (`nvext.router`, `nvext.routing_constraints`).

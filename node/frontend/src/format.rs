@@ -104,6 +104,13 @@ impl Format {
         }
     }
 
+    /// Whether its reasoning or calls are lost when a server leaves this model's control tokens out.
+    pub fn needs_control_tokens(self, tokenizer: &model::Tokenizer) -> bool {
+        let is_control = |mark| tokenizer.token(mark).is_some_and(|it| tokenizer.is_special(it));
+        // Llama's calls are known without their mark.
+        self.tags().is_none_or(|tags| tags.bare.is_none() && tags.marks().any(is_control))
+    }
+
     /// The marks; `None` for a format that is not made of marks around what is said.
     pub(crate) fn tags(self) -> Option<&'static Tags> {
         Some(match self {

@@ -215,6 +215,7 @@ impl NvExt {
             class: self.class.clone(),
             needs: self.needs.clone(),
             has_quota: false,
+            in_bytes: false,
         }
     }
 }

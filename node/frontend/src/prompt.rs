@@ -21,7 +21,7 @@ use crate::tools::Tools;
 use cache::{PrefixCache, Tokenised};
 use client::Client;
 use hints::Told;
-use model::{Message, RenderRequest};
+use model::{Message, RenderRequest, Tokenizer};
 use protocol::hash::{ClientSalt, RoutingKey, Token};
 use protocol::id::{RequestId, TenantId};
 use protocol::prompt::{Limits, Prompt, Refusal, Sampling};
@@ -87,6 +87,16 @@ pub(crate) fn tokens(
     Ok(read.tokenised.tokens.clone())
 }
 
+/// The model's own tokenizer, for requests that give or want token ids.
+pub(crate) fn tokenizer(served: &ServedModel) -> Result<&Tokenizer, ApiError> {
+    if served.model.is_stand_in() {
+        let why = "token ids are unknown, because this model's server renders messages itself; send \
+                   text, or give the node the model's files with --model";
+        return Err(ApiError::field("model", why));
+    }
+    Ok(served.model.tokenizer())
+}
+
 /// The text of a conversation.
 pub(crate) fn conversation(ask: &Ask, served: &ServedModel) -> Result<String, ApiError> {
     Ok(render(ask, served)?.text)
@@ -146,10 +156,22 @@ pub(crate) fn prepare(
     cache: &PrefixCache,
     client: &Client,
 ) -> Result<Prepared, ApiError> {
+    let extra = ask.nvext.extra;
+    if matches!(ask.raw, Some(Raw::Tokens(_)))
+        || extra.prompt_token_ids
+        || extra.completion_token_ids
+    {
+        tokenizer(served)?;
+    }
     // Tokenising what cannot fit in any case would cost much for nothing.
     let early = |fewest: usize| {
         let below = u32::try_from(fewest.saturating_sub(1)).unwrap_or(u32::MAX);
-        let refused = |_| ApiError::far_too_long(below, served.context.saturating_sub(1));
+        let refused = |_| {
+            ApiError::far_too_long(
+                served.listed(below),
+                served.listed(served.context.saturating_sub(1)),
+            )
+        };
         fits(served, below as usize).map(|_| ()).map_err(refused)
     };
     let Read { opening, tokenised } = read(ask, served, key, cache, client, |_| Ok(()), early)?;
@@ -159,7 +181,8 @@ pub(crate) fn prepare(
     let callable = ask.callable();
     let constraint = constraint::of(ask, &callable, served, &tokenised.text, &opening);
     let shape = Shape {
-        prompt_tokens: length,
+        prompt_tokens: length.div_ceil(served.scale()),
+        scale: served.scale(),
         format: served.format,
         tools: Tools::new(callable).only(ask.allowed.clone()),
         parallel_calls: ask.parallel_calls,
@@ -195,6 +218,7 @@ fn fits(served: &ServedModel, tokens: usize) -> Result<u32, ApiError> {
     let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
     let limit = served.context.saturating_sub(1);
     if tokens > limit || served.context == 0 {
+        let [tokens, limit] = [tokens, limit].map(|it| served.listed(it));
         return Err(Refusal::TooLong { tokens, limit }.into());
     }
     Ok(tokens)

@@ -433,6 +433,7 @@ impl App {
         let want = crate::Want {
             key: Some(api_key),
             has_quota: running.is_some(),
+            in_bytes: served.model.is_stand_in(),
             ..ask.nvext.want(ask.stream)
         };
         let prompt = prepared.shape.prompt_tokens;

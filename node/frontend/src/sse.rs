@@ -18,6 +18,10 @@ use futures::future::BoxFuture;
 use serde_json::Value;
 use std::convert::Infallible;
 use std::time::Duration;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+/// Room for the event of one token.
+const EVENT_BYTES: usize = 384;
 
 /// A dialect's stream: pure functions from events to text.
 pub(crate) trait Writer: Send {
@@ -69,7 +73,10 @@ enum Step {
 struct State {
     answer: Answer,
     writer: Box<dyn Writer>,
-    heartbeat: Duration,
+    /// Twice in each heartbeat's time. A timeout would have to be set anew for every token.
+    ticks: Interval,
+    /// Ticks since something was written.
+    silent: u8,
     keeper: Keeper,
     ahead: Option<Ahead>,
     phase: Phase,
@@ -78,7 +85,7 @@ struct State {
 impl State {
     /// The next bytes of the body.
     async fn advance(&mut self) -> Option<String> {
-        let mut out = String::new();
+        let mut out = String::with_capacity(EVENT_BYTES);
         match self.phase {
             Phase::Over => return None,
             Phase::Opening => {
@@ -98,10 +105,16 @@ impl State {
                     _ => Step::Next(self.answer.next().await),
                 }
             };
-            match tokio::time::timeout(self.heartbeat, step).await {
-                Err(_) => self.writer.heartbeat(&mut out),
-                Ok(Step::Next(next)) => self.write(next, &mut out),
-                Ok(Step::Kept(standing)) => {
+            let step = tokio::select! {
+                biased;
+                step = step => Some(step),
+                _ = self.ticks.tick() => None,
+            };
+            match step {
+                None if self.silent == 0 => self.silent = 1,
+                None => self.writer.heartbeat(&mut out),
+                Some(Step::Next(next)) => self.write(next, &mut out),
+                Some(Step::Kept(standing)) => {
                     self.writer.kept(standing);
                     let phase = std::mem::replace(&mut self.phase, Phase::Over);
                     if let Phase::Keeping(_, ending, nvext) = phase {
@@ -110,6 +123,7 @@ impl State {
                 }
             }
         }
+        self.silent = 0;
         Some(out)
     }
 
@@ -168,7 +182,9 @@ pub(crate) fn response(
     ahead: Option<Ahead>,
     heartbeat: Duration,
 ) -> Response {
-    let state = State { answer, writer, heartbeat, keeper, ahead, phase: Phase::Opening };
+    let mut ticks = interval_at(Instant::now() + heartbeat / 2, heartbeat / 2);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let state = State { answer, writer, ticks, silent: 0, keeper, ahead, phase: Phase::Opening };
     let body = futures::stream::unfold(state, |mut state| async move {
         let bytes = state.advance().await?;
         Some((Ok::<_, Infallible>(Bytes::from(bytes)), state))

@@ -82,6 +82,8 @@ impl Usage {
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) prompt_tokens: u32,
+    /// So many tokens of the stream count as one. Above 1, counts are estimates until the server tells them.
+    pub(crate) scale: u32,
     /// How the model writes reasoning and calls.
     pub(crate) format: Format,
     /// The tools that may be called.
@@ -134,7 +136,9 @@ impl Translator {
 
     /// Counts so far.
     pub(crate) fn usage(&self) -> Usage {
-        self.usage
+        let Usage { output, reasoning, .. } = self.usage;
+        let [output, reasoning] = [output, reasoning].map(|it| it.div_ceil(self.shape.scale));
+        Usage { output, reasoning, ..self.usage }
     }
 
     /// Takes one item. After `Ended` or `Failed` nothing more may be pushed.
@@ -149,7 +153,14 @@ impl Translator {
             }
             StreamItem::Finished(finish) => {
                 self.usage.sources = finish.prompt;
-                self.usage.output = finish.output_tokens.max(self.usage.output);
+                let Usage { output, reasoning, .. } = self.usage;
+                self.usage.output = finish.output_tokens.max(output);
+                if std::mem::replace(&mut self.shape.scale, 1) > 1 {
+                    let share = u64::from(finish.output_tokens) * u64::from(reasoning);
+                    self.usage.reasoning = (share / u64::from(output.max(1))) as u32;
+                    (self.usage.prompt, self.usage.output) =
+                        (finish.prompt.total(), finish.output_tokens);
+                }
                 self.finish(finish.reason, out)
             }
             StreamItem::Logprobs(batch) => {
@@ -161,7 +172,10 @@ impl Translator {
                 Step::More
             }
             StreamItem::Failed(refusal) => Step::Failed(refusal),
-            StreamItem::Resumed(_) | StreamItem::PinsEnd(_) | StreamItem::Held(_) => Step::More,
+            StreamItem::Resumed(_)
+            | StreamItem::PinsEnd(_)
+            | StreamItem::NoPins
+            | StreamItem::Held(_) => Step::More,
         }
     }
 
@@ -237,7 +251,7 @@ impl Translator {
 
     fn ended(&mut self, reason: Reason) -> Step {
         let tokens = std::mem::take(&mut self.tokens);
-        Step::Ended(Ending { reason, usage: self.usage, tokens, took: Span(0) })
+        Step::Ended(Ending { reason, usage: self.usage(), tokens, took: Span(0) })
     }
 }
 

@@ -9,6 +9,7 @@
 //! and the date that templates may ask for is handed in. Only [`hub`] uses the network.
 
 mod config;
+mod conversation;
 mod dtype;
 mod error;
 mod fields;
@@ -24,6 +25,7 @@ mod tokenizer;
 mod weights;
 
 pub use config::{Arch, ModelConfig, RopeScaling};
+pub use conversation::Conversation;
 pub use dtype::{Group, Values};
 pub use error::ModelError;
 pub use folder::without_bom;

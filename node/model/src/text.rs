@@ -24,6 +24,7 @@ pub struct ModelText {
     /// The content of `tokenizer.json`, where there is one.
     tokenizer_file: Option<Arc<[u8]>>,
     routing: RoutingNamespace,
+    context: Option<u32>,
     warnings: Vec<String>,
 }
 
@@ -35,6 +36,7 @@ pub(crate) struct Parts {
     pub(crate) templates: Sources,
     pub(crate) specials: Vec<(String, String)>,
     pub(crate) eos: Vec<u32>,
+    pub(crate) context: Option<u32>,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -49,9 +51,24 @@ impl ModelText {
             Some(file) => Parts::gguf(&file, &split::open(&file)?.1)?,
             None => Parts::folder(Folder::read(path)?)?,
         };
-        let weights =
-            blake3::derive_key("dynamo-node 2026-12 weights by name", served_name.as_bytes());
-        parts.finish(path, weights, options)
+        parts.named(path, served_name, options)
+    }
+
+    /// The same with the chat template that its server uses. Its prefixes keep their names.
+    ///
+    /// # Errors
+    /// The template does not compile.
+    pub fn with_template(self, source: &str, options: &OpenOptions) -> Result<Self, String> {
+        let (source, specials) = (Some(source), self.template().specials().to_vec());
+        let template = ChatTemplate::compile(source, specials, options.day_for(source))?;
+        let processor =
+            Processor::new(self.tokenizer().clone(), template, self.stop_tokens().to_vec());
+        Ok(Self { processor: Arc::new(processor), ..self })
+    }
+
+    /// The longest context that its files name, in tokens.
+    pub fn context(&self) -> Option<u32> {
+        self.context
     }
 
     /// The served name by default: the file's stem or the folder's name.
@@ -129,6 +146,9 @@ impl Parts {
         let mut digest = blake3::Hasher::new_derive_key("dynamo-node 2026-11 tokenizer.json");
         digest.update(&folder.tokenizer);
         let eos = Fields::new(&folder.config_path, &folder.config).ids("eos_token_id")?;
+        let nested = folder.config.get("text_config").and_then(|it| it.as_object());
+        let context = nested.unwrap_or(&folder.config).get("max_position_embeddings");
+        let context = context.and_then(|it| it.as_u64()?.try_into().ok());
         let mut warnings = Vec::new();
         if folder.templates.default.is_none() && folder.templates.tool_use.is_none() {
             let warning = "there is no chat template, so only completions are served; for chat, \
@@ -142,6 +162,7 @@ impl Parts {
             templates: folder.templates,
             specials: folder.specials,
             eos: [eos, folder.generation_eos].concat(),
+            context,
             warnings,
         })
     }
@@ -149,7 +170,11 @@ impl Parts {
     pub(crate) fn gguf(path: &Path, header: &Header) -> Result<Self, ModelError> {
         let mut warnings = Vec::new();
         let text = |key: &str| header.metadata.get(key).and_then(Value::text).map(str::to_owned);
+        let context = text("general.architecture").and_then(|arch| {
+            header.metadata.get(&format!("{arch}.context_length"))?.unsigned()?.try_into().ok()
+        });
         Ok(Self {
+            context,
             tokenizer: tokenizer::from_gguf(path, header, &mut warnings)?,
             tokenizer_digest: tokenizer::digest_gguf(header),
             tokenizer_file: None,
@@ -162,6 +187,18 @@ impl Parts {
             eos: crate::config::gguf_eos(&Fields::new(path, &header.scalars()))?,
             warnings,
         })
+    }
+
+    /// For a server's model, whose name stands in for the digest of its weights.
+    pub(crate) fn named(
+        self,
+        path: &Path,
+        served_name: &str,
+        options: &OpenOptions,
+    ) -> Result<ModelText, ModelError> {
+        let weights =
+            blake3::derive_key("dynamo-node 2026-12 weights by name", served_name.as_bytes());
+        self.finish(path, weights, options)
     }
 
     /// `weights` is the digest of the model's weights.
@@ -188,6 +225,7 @@ impl Parts {
                 lora: None,
                 hash_version: HASH_VERSION,
             },
+            context: self.context,
             warnings: self.warnings,
         })
     }

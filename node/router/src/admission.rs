@@ -20,6 +20,9 @@
 //! that have their first token: 32 short prompts, and long ones up to that many tokens. Short and
 //! long prompts do not wait for each other, and a long one counts as a quarter of the limit at most.
 //!
+//! **Tokens.** A server that fails all its requests when they outgrow its cache gets no more than
+//! [`In::Tokens`] at once. The next in order waits for room, and holds back those after it.
+//!
 //! **Shares.** A tenant with a [`Share`] that runs less than that part of the window is admitted first,
 //! whatever its class; the starvation bound holds among all other admissions. Within its share it is
 //! not preempted, and within that part of the bounds it is shed last.
@@ -100,6 +103,8 @@ pub enum In {
     Cancel(RequestId),
     /// Another running limit.
     Window(u32),
+    /// A limit for the sum of [`Arrival::tokens`] of those that run.
+    Tokens(u64),
 }
 
 /// A request that wants to run.
@@ -113,6 +118,8 @@ pub struct Arrival {
     pub priority: i32,
     /// Prompt tokens that are expected to be computed.
     pub uncached: u32,
+    /// Tokens that it is expected to take in the engine's cache.
+    pub tokens: u32,
     /// It must have the engine to itself.
     pub alone: bool,
     /// Its client waits in mid-answer, so it goes to the head of its tier and is shed last there.
@@ -141,8 +148,8 @@ impl Share {
 impl Arrival {
     /// With no priority and nothing special.
     pub fn new(id: RequestId, uncached: u32) -> Self {
-        let (alone, resumes, preemptible) = (false, false, true);
-        Self { id, strict: 0, priority: 0, uncached, alone, resumes, preemptible, share: None }
+        let (tokens, alone, resumes, preemptible, share) = (uncached, false, false, true, None);
+        Self { id, strict: 0, priority: 0, uncached, tokens, alone, resumes, preemptible, share }
     }
 
     fn class(&self) -> (u32, i32) {
@@ -240,6 +247,7 @@ pub struct Queue {
     /// The one that runs must stay alone.
     alone: bool,
     tokens: u64,
+    running_tokens_max: Option<u64>,
     arrivals: u64,
     /// Smoothed time that a request runs, milliseconds; 0 before the first has ended.
     runs_ms: f64,
@@ -261,6 +269,7 @@ impl Queue {
             prefill_sums: [0; 2],
             alone: false,
             tokens: 0,
+            running_tokens_max: None,
             arrivals: 0,
             runs_ms: 0.0,
             stats: Stats::default(),
@@ -339,13 +348,19 @@ impl Queue {
         owed.or_else(|| waiting().find(|it| !self.is_held(&it.arrival, it.arrived, now))).copied()
     }
 
+    fn has_room_for(&self, arrival: &Arrival) -> bool {
+        let all = self.running.values().map(|it| &it.arrival).chain([arrival]);
+        self.running_tokens_max
+            .is_none_or(|max| all.map(|it| u64::from(it.tokens)).sum::<u64>() <= max)
+    }
+
     fn admit(&mut self, now: Time, outbox: &mut Vec<Out>) {
         self.let_short_ones_look(now, outbox);
         while self.running.len() < self.config.window as usize
             && let Some(Waiting { arrival, arrived, .. }) = self.next(now)
         {
             let Arrival { id, alone, uncached, .. } = arrival;
-            if (alone || self.alone) && !self.running.is_empty() {
+            if (alone || self.alone || !self.has_room_for(&arrival)) && !self.running.is_empty() {
                 return;
             }
             self.alone = alone;
@@ -449,6 +464,10 @@ impl Machine for Queue {
                 } else {
                     self.done(now, id, outbox);
                 }
+            }
+            In::Tokens(tokens) => {
+                self.running_tokens_max = Some(tokens);
+                self.admit(now, outbox);
             }
             In::Window(window) => {
                 self.config.window = window;

@@ -278,7 +278,10 @@ impl World {
                 self.watch.figures.broken += 1;
                 return self.client_failed(id, RETRY_AFTER, false);
             }
-            StreamItem::Resumed(_) | StreamItem::PinsEnd(_) | StreamItem::Held(_) => return,
+            StreamItem::Resumed(_)
+            | StreamItem::PinsEnd(_)
+            | StreamItem::NoPins
+            | StreamItem::Held(_) => return,
             StreamItem::Finished(_) => {
                 // The frontend's word to the serving node.
                 let (order, serving) =

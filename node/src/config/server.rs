@@ -21,7 +21,7 @@ pub(crate) struct ServerSettings {
     pub(crate) max_batch: u32,
     /// Seconds without a token after which it hangs.
     pub(crate) stall_s: u32,
-    /// Whether vLLM's blocks are shared.
+    /// Whether the blocks of vLLM or SGLang are shared.
     pub(crate) connector: bool,
     /// Where vLLM's NixlConnector listens, if it is to be used.
     #[serde(deserialize_with = "super::sockets::optional")]

@@ -4,16 +4,15 @@ use crate::catalog::Own;
 use crate::clock::Clock;
 use crate::config::EngineConfig;
 use crate::engines::loaded::{Context, EVENTS_MAX, Loaded, Started, Starter};
-use crate::engines::models;
+use crate::engines::{models, server_model};
 use common::CliError;
 use common::files;
 use engine::{
-    Endpoint, Guest, GuestConfig, GuestKind, Launch, Launcher, Opened, Place, Server, ServerError,
-    Settings,
+    Endpoint, Guest, GuestConfig, GuestKind, Launch, Launcher, Opened, Place, ServerError, Settings,
 };
 use kernels::Pool;
 use model::ModelText;
-use protocol::id::EngineId;
+use protocol::op::EngineSpec;
 use reqwest::{Client, Url};
 use router::admission;
 use std::path::Path;
@@ -28,8 +27,8 @@ const PREFILL_TOKENS: u32 = 32_768;
 /// For a server that tells neither: vLLM's batch, and a cache of so many full contexts.
 const MAX_BATCH: u32 = 256;
 const CONTEXTS: u32 = 8;
-/// More than any engine holds; the node takes some hundred bytes for each 64.
-const KV_TOKENS_MAX: u32 = 1 << 28;
+/// For a server that renders messages and tells no context.
+const HOSTED_CONTEXT: u32 = 131_072;
 /// Servers close idle connections, uvicorn after 5 s; one that closes under a request would fail it.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
@@ -54,34 +53,45 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
         engine: id,
         kind,
         place,
+        context: given.context,
         connector: given.connector,
         nixl: given.nixl,
         stall,
     }));
     let _ = kept.set(launcher.clone());
-    let opened = wait_for(launcher.open_first(), &stop)?;
-    let server = &opened.server;
+    let mut opened = wait_for(launcher.open_first(), &stop)?;
+    // A child is the same in every life, although its context may vary with the free memory.
+    let facts = text.is_none().then(|| opened.server.facts());
     let name =
-        if config.served_name.is_empty() { &server.model } else { &config.served_name }.clone();
-    let model = Arc::new(match text {
-        Some(text) => text,
-        None => models::open_text(source(config, server)?, &name)?,
-    });
-    let context = choose([given.context, server.context]).ok_or_else(|| {
+        if config.served_name.is_empty() { &opened.server.model } else { &config.served_name };
+    let name = name.clone();
+    let (model, obstacle) = match server_model::read(config, &opened.server, &name, text)? {
+        Ok(model) => (Arc::new(model), None),
+        Err(why) => (Arc::new(ModelText::stand_in(&name).map_err(CliError::bug)?), Some(why)),
+    };
+    obstacle.iter().for_each(|why| opened.pass_messages(why));
+    let (told, default) =
+        (opened.server.context, model.context().or(obstacle.as_ref().map(|_| HOSTED_CONTEXT)));
+    let mut context = choose([given.context, told]).or(default).ok_or_else(|| {
         CliError::usage(
-            format!("the server of {} does not tell its context length", server.model),
+            format!("the server of {} does not tell its context length", opened.server.model),
             "set engine.server.context to the most tokens of prompt plus answer that it takes",
         )
     })?;
-    if server.context > 0 && context > server.context {
-        tracing::warn!(
-            "engine.server.context is above the server's {} tokens; lower it",
-            server.context
-        );
-    }
-    let kv_tokens = choose([given.kv_tokens, server.kv_tokens])
-        .unwrap_or(context.saturating_mul(CONTEXTS))
-        .min(KV_TOKENS_MAX);
+    let note = match (given.context, told) {
+        (0, 0) => Some(format!(
+            "the server does not tell its context, so {context} tokens are assumed; set engine.server.context"
+        )),
+        (_, 1..) if context > told => {
+            context = told;
+            Some(format!("engine.server.context is above the server's {told} tokens; lower it"))
+        }
+        _ => None,
+    };
+    note.iter().for_each(|note| opened.server.lacks(note));
+    let server = &opened.server;
+    let kv_tokens =
+        choose([given.kv_tokens, server.kv_tokens]).unwrap_or(context.saturating_mul(CONTEXTS));
     let max_batch = choose([given.max_batch, server.max_batch])
         .unwrap_or(MAX_BATCH.saturating_mul(server.ranks()));
     tracing::info!(
@@ -92,7 +102,7 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
         max_batch,
         "the server answers"
     );
-    let models = offers(id, config, (&name, &model), server, context);
+    let (config, adapters) = (config.clone(), server.adapters.clone());
     let (storage, routing) = (opened.shared_storage(), model.routing().id());
     let start = move |dram: Result<Arc<Pool>, CliError>| {
         let (storage, dram) = match (opened.shared_storage(), dram) {
@@ -116,16 +126,19 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
             stall,
             epoch,
         };
-        let id = opened.server.model.clone();
-        let started = guest(opened, &model, &settings)?;
+        let started = guest(opened, &model, &settings);
+        let models = offers(&config, &model, started.engine.spec(), &adapters);
         let starter: Starter = Arc::new(move || {
-            let opened = wait_for(launcher.open(), &stop)?;
-            if opened.server.model != id {
-                let message = format!("the server now has {} instead of {id}", opened.server.model);
-                return Err(CliError::new(message, "restart the node"));
+            let mut opened = wait_for(launcher.open(), &stop)?;
+            let has_moved = opened.shared_storage().is_some_and(|now| now != settings.storage);
+            let has_moved = has_moved && obstacle.is_none();
+            if facts.as_ref().is_some_and(|facts| has_moved || *facts != opened.server.facts()) {
+                return Ok(None);
             }
+            obstacle.iter().for_each(|why| opened.pass_messages(why));
+            note.iter().for_each(|note| opened.server.lacks(note));
             let context = choose([opened.server.context]).map_or(context, |now| now.min(context));
-            guest(opened, &model, &GuestConfig { context, ..settings.clone() })
+            Ok(Some(guest(opened, &model, &GuestConfig { context, ..settings.clone() })))
         });
         Ok((models, started, starter))
     };
@@ -134,14 +147,13 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
 
 /// The model, and each of its LoRA adapters as a model of its own.
 fn offers(
-    id: EngineId,
     config: &EngineConfig,
-    (name, model): (&str, &ModelText),
-    server: &Server,
-    context: u32,
+    model: &ModelText,
+    &EngineSpec { engine: id, model: ref name, context, .. }: &EngineSpec,
+    adapters: &[(String, String)],
 ) -> Vec<Own> {
     let (card, tokenizer) = model.card(name, &config.aliases, models::format(config, model).name());
-    let adapters = server.adapters.iter().map(|(name, path)| {
+    let adapters = adapters.iter().map(|(name, path)| {
         let mut card = card.clone();
         let digest = blake3::derive_key(
             "dynamo-node 2026-12 adapter by name",
@@ -185,31 +197,13 @@ fn choose<const N: usize>(numbers: [u32; N]) -> Option<u32> {
     numbers.into_iter().find(|number| *number > 0)
 }
 
-fn guest(opened: Opened, model: &ModelText, settings: &GuestConfig) -> Result<Started, CliError> {
+fn guest(opened: Opened, model: &ModelText, settings: &GuestConfig) -> Started {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (window, prefill_tokens) =
         (settings.max_batch, PREFILL_TOKENS.saturating_mul(opened.server.ranks()));
     let engine = Handle::current().block_on(Guest::start(opened, model, settings, sender));
-    let engine = engine.map_err(|error| CliError::new(error, "check --model"))?;
     let admission = admission::Config { window, prefill_tokens, ..admission::Config::default() };
-    Ok(Started { engine, events, admission })
-}
-
-/// Where the model's tokenizer and chat template are: at `--model`, unless that only picks one of the
-/// server's models.
-fn source<'a>(config: &'a EngineConfig, server: &'a Server) -> Result<&'a str, CliError> {
-    let picks =
-        server.model.strip_prefix(&config.model).is_some_and(|tag| ["", ":latest"].contains(&tag));
-    if !config.model.is_empty() && !picks {
-        return Ok(&config.model);
-    }
-    server.sources.iter().map(String::as_str).find(|source| models::is_findable(source)).ok_or_else(|| {
-        CliError::usage(
-            format!("the node needs the tokenizer and chat template of {}, and cannot find its files", server.model),
-            "give --model the model's folder, GGUF file or name on the Hugging Face hub; no \
-             safetensors files are needed",
-        )
-    })
+    Started { engine, events, admission }
 }
 
 pub(super) fn endpoint(config: &EngineConfig, url: Url) -> Result<Endpoint, CliError> {

@@ -36,7 +36,7 @@ pub(crate) fn load(Context { id, settings, clock, .. }: Context) -> Result<Loade
         );
         let card = model.card(&name, &aliases, models::format(&settings, &model).name());
         let own = Own::new(id, card, model.processor().clone(), context, Clock::unix().0);
-        Ok((vec![own], started, starter))
+        Ok((vec![own], started, Arc::new(move || starter().map(Some)) as Starter))
     };
     Ok(Loaded { storage: Some(storage), routing, weights, kv_pool, start: Box::new(start) })
 }
@@ -71,7 +71,7 @@ fn starter(
     model: Arc<Model>,
     dram: Arc<Pool>,
     epoch: Instant,
-) -> Result<Starter, CliError> {
+) -> Result<Arc<dyn Fn() -> Result<Started, CliError> + Send + Sync>, CliError> {
     if config.is_mock() {
         let mut settings = mock_config(id, config, name, epoch);
         if !config.mock.script.as_os_str().is_empty() {

@@ -44,8 +44,8 @@ pub(crate) struct Loaded {
     pub(crate) start: Box<Start>,
 }
 
-/// Starts an engine. Slow, and blocking.
-pub(crate) type Starter = Arc<dyn Fn() -> Result<Started, CliError> + Send + Sync>;
+/// Starts an engine again; `None` if its server has changed, so that it must be loaded anew. Slow, and blocking.
+pub(crate) type Starter = Arc<dyn Fn() -> Result<Option<Started>, CliError> + Send + Sync>;
 
 /// An engine that has just started.
 pub(crate) struct Started {

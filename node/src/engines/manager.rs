@@ -52,6 +52,13 @@ impl Manager {
     /// Begins to start and stop engines until those of the configuration run. Returns the names of the engines
     /// that start, and of those that stop.
     pub(crate) fn apply(self: &Arc<Self>) -> [Vec<String>; 2] {
+        let engines = self.reporter.engines.all();
+        let failed = engines.values().filter(|it| it.failed().is_some());
+        self.replace(&failed.map(|it| it.id).collect::<Vec<_>>())
+    }
+
+    /// The same, with new engines in place of these.
+    fn replace(self: &Arc<Self>, outdated: &[EngineId]) -> [Vec<String>; 2] {
         let (config, engines) = (self.reporter.config.load(), &self.reporter.engines);
         let (mut lineup, running) = (self.lineup.lock(), engines.all());
         // A role changes without a restart.
@@ -61,9 +68,7 @@ impl Manager {
             .iter()
             .map(|it| EngineConfig { role: Role::Auto, ..it.clone() })
             .collect();
-        let failed: Vec<_> =
-            running.values().filter(|it| it.failed().is_some()).map(|it| it.id).collect();
-        let Plan { stop, start } = lineup.plan(&desired, &failed);
+        let Plan { stop, start } = lineup.plan(&desired, outdated);
         let stopping = stop.iter().filter_map(|id| running.get(id)).inspect(|it| it.stop.cancel());
         let stopping = stopping.filter(|it| it.failed().is_none()).map(Supervised::name).collect();
         let starting =
@@ -185,7 +190,7 @@ impl Manager {
 
     /// Keeps an engine in service until it is removed and has drained.
     async fn keep(
-        &self,
+        self: &Arc<Self>,
         models: Vec<Own>,
         started: Started,
         starter: Starter,
@@ -211,7 +216,7 @@ impl Manager {
             // Waits for the block manager, so no operation for the old engine reaches the new one.
             self.reporter.report().await;
             let wait = backoff.after(self.clock.now().since(began));
-            next = stop.run_until_cancelled(self.restart(id, &starter, wait)).await;
+            next = stop.run_until_cancelled(self.restart(id, &starter, wait)).await.flatten();
         }
     }
 
@@ -237,13 +242,26 @@ impl Manager {
         }
     }
 
-    /// Tries until it starts, the first time after `wait`.
-    async fn restart(&self, id: EngineId, starter: &Starter, mut wait: Span) -> Started {
+    /// Tries until it starts, the first time after `wait`. `None` if a new engine replaces it.
+    async fn restart(
+        self: &Arc<Self>,
+        id: EngineId,
+        starter: &Starter,
+        mut wait: Span,
+    ) -> Option<Started> {
         let mut last = String::new();
         loop {
             tokio::time::sleep(Duration::from_nanos(wait.0)).await;
             let (starter, tried) = (starter.clone(), self.clock.now());
             let why = match spawn_blocking(move || starter()).await {
+                Ok(Ok(None)) => {
+                    tracing::info!(
+                        engine = id.0,
+                        "the engine's server has changed; loading it anew"
+                    );
+                    self.replace(&[id]);
+                    return None;
+                }
                 Ok(Ok(started)) => {
                     self.reporter.block_manager.send(kvstore::In::EngineUp(id));
                     tracing::info!(engine = id.0, "the engine is up again");

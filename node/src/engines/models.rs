@@ -211,7 +211,7 @@ pub(crate) fn for_child(config: &EngineConfig) -> Result<ForChild, CliError> {
 /// Whether [`open_text`] knows where to look for this.
 pub(crate) fn is_findable(name: &str) -> bool {
     let path = Path::new(name);
-    path.is_absolute() && path.exists() || hub::Name::parse(name).is_some()
+    (path.is_absolute() || path.is_file()) && path.exists() || hub::Name::parse(name).is_some()
 }
 
 fn read(path: &Path, on_hub: Option<&hub::Name>) -> Result<Model, CliError> {
@@ -221,7 +221,7 @@ fn read(path: &Path, on_hub: Option<&hub::Name>) -> Result<Model, CliError> {
     Ok(model)
 }
 
-fn options() -> OpenOptions {
+pub(super) fn options() -> OpenOptions {
     OpenOptions { today: Some(Date::of_unix(Clock::unix().0)) }
 }
 
@@ -249,7 +249,8 @@ pub(crate) async fn pull(name: Option<String>) -> Result<(), CliError> {
 
 /// How it writes reasoning and calls: as configured (and checked), else as its files tell.
 pub(crate) fn format(config: &EngineConfig, model: &ModelText) -> Format {
-    config.format.parse().unwrap_or_else(|_| Format::of(model.processor()))
+    let configured = config.format.parse().ok().filter(|_| !model.processor().is_stand_in());
+    configured.unwrap_or_else(|| Format::of(model.processor()))
 }
 
 #[cfg(test)]

@@ -57,19 +57,21 @@ impl EngineInstance {
 
     pub(crate) fn note_load(&self, load: EngineLoad) {
         *self.load.lock() = Some(load);
+        if let Some(tokens) = self.engine.tokens_max() {
+            self.queue.tell(router::admission::In::Tokens(tokens));
+        }
     }
 
     /// The engine's own load, and what waits for it.
     pub(crate) fn load(&self) -> EngineLoad {
         let total_blocks = self.engine.spec().slots;
-        self.queue
-            .stats()
-            .add_to(EngineLoad { total_blocks, ..self.reported().unwrap_or_default() })
+        let unmeasured = EngineLoad { total_blocks, ..EngineLoad::default() };
+        self.queue.stats().add_to(self.reported().unwrap_or(unmeasured))
     }
 
     /// Waits for its end: why the engine died, or `None` if it was stopped.
-    pub(crate) async fn ended(&self) -> Option<String> {
-        self.ended.cancelled().await;
+    pub(crate) async fn ended(self: Arc<Self>) -> Option<String> {
+        self.ended.child_token().cancelled_owned().await;
         self.death.get().cloned()
     }
 }

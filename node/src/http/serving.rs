@@ -145,6 +145,8 @@ impl Server {
             .timer(TokioTimer::new())
             .header_read_timeout(idle + IDLE_GRACE)
             .max_buf_size(HEAD_MAX)
+            // For the few bytes of a token, one buffer is quicker than a vectored write.
+            .writev(false)
             .serve_connection(TokioIo::new(stream), service);
         // A token of its own, because it is polled with every write and polling takes its lock.
         let ended = match self.hang_up.child_token().run_until_cancelled(&mut connection).await {

@@ -11,6 +11,7 @@ use crate::drain::DrainState;
 use crate::engines::queue::Ticket;
 use crate::engines::table::{EngineInstance, Engines};
 use engine::Job;
+use futures::future::BoxFuture;
 use protocol::machine::Machine;
 use protocol::op::{Grant, Kv, LeaseId};
 use protocol::prompt::{Refusal, StreamItem};
@@ -61,7 +62,7 @@ impl Drop for Guard {
 enum Awaited {
     Nothing,
     Lease(oneshot::Receiver<Result<Grant, Refusal>>),
-    Probe(futures::future::BoxFuture<'static, u32>),
+    Probe(BoxFuture<'static, u32>),
     Items(mpsc::Receiver<StreamItem>),
 }
 
@@ -69,6 +70,8 @@ enum Awaited {
 pub(crate) struct Running {
     local: Arc<Local>,
     instance: Arc<EngineInstance>,
+    /// Kept, because all attempts on the engine would otherwise take one lock for every token.
+    ended: BoxFuture<'static, Option<String>>,
     run: Run,
     arrived: Instant,
     ticket: Option<Ticket>,
@@ -109,6 +112,7 @@ impl Running {
         let (local, arrived, awaited) = (local.clone(), Instant::now(), Awaited::Nothing);
         let mut running = Self {
             local,
+            ended: Box::pin(instance.clone().ended()),
             instance,
             run,
             arrived,
@@ -130,7 +134,7 @@ impl Running {
                 biased;
                 Some(input) = async { self.decisions.as_mut()?.recv().await } => Some(input),
                 input = self.awaited.next(pause) => input,
-                why = self.instance.ended() => Some(why.map_or(In::Stop, In::EngineDied)),
+                why = &mut self.ended => Some(why.map_or(In::Stop, In::EngineDied)),
             };
             let now = self.local.clock.now();
             match input {
@@ -177,7 +181,7 @@ impl Running {
                     self.run.handle(self.local.clock.now(), submitted, &mut self.out);
                     self.perform();
                 }
-                Out::Abort => self.awaited = Awaited::Nothing,
+                Out::Abort => (self.awaited, self.ticket) = (Awaited::Nothing, None),
                 Out::Answer(answer) => self.answer = Some(answer),
             }
         }
@@ -208,7 +212,8 @@ impl Running {
             },
             releases: self.instance.releases.clone(),
             block_manager: self.local.block_manager.clone(),
-            _ticket: self.ticket.take(),
+            // A guest's batch slot is free when the attempt ends, although its blocks may still be saved.
+            _ticket: self.ticket.take_if(|_| matches!(kv, Kv::Slots(_))),
         };
         let ServeRequest { prompt, resumed, .. } = self.run.request();
         self.instance.engine.submit(Job {

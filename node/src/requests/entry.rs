@@ -89,7 +89,7 @@ impl Requests {
             self.events.publish(event);
         }
         let quotas = want.has_quota.then(|| self.tenants.clone());
-        let mut meter = Meter::new(&self.usage, &prompt, want.key.take(), quotas);
+        let mut meter = Meter::new(&self.usage, &prompt, &mut want, quotas);
         let last = prompt.session.clone().filter(|_| prompt.hints.session_final);
         let last = last.map(|session| protocol::kv::Order::Final(prompt.tenant.clone(), session));
         let route = self.route(&prompt, want).await?;

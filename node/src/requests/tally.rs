@@ -30,6 +30,7 @@ impl Tally {
             | StreamItem::Tokens(_)
             | StreamItem::Logprobs(_)
             | StreamItem::PinsEnd(_)
+            | StreamItem::NoPins
             | StreamItem::Held(_) => {}
             StreamItem::Resumed(_) => Self::count(&self.resumed),
             StreamItem::Failed(_) => Self::count(&self.broken),

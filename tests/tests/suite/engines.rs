@@ -32,7 +32,7 @@ pub(crate) async fn fault(cluster: &Cluster, node: usize, faults: Value) -> Valu
 }
 
 /// Waits until a node believes that its first engine or its DRAM holds so many tokens of a prompt.
-async fn holds(cluster: &Cluster, node: usize, text: &str, tokens: u64) {
+pub(crate) async fn holds(cluster: &Cluster, node: usize, text: &str, tokens: u64) {
     eventually(&format!("n{node} holds {tokens} tokens"), async || {
         let explained = cluster.explain(node, text, "s").await;
         let own =
@@ -43,7 +43,7 @@ async fn holds(cluster: &Cluster, node: usize, text: &str, tokens: u64) {
 }
 
 /// Returns the tokens of the prompt that can be reused.
-async fn compute(cluster: &Cluster, node: usize, text: &str) -> u64 {
+pub(crate) async fn compute(cluster: &Cluster, node: usize, text: &str) -> u64 {
     (cluster.answer(&cluster.bound(node, text, "s")).await.prompt_tokens - 1) / 64 * 64
 }
 
@@ -90,7 +90,9 @@ async fn events_tell_of_evictions_and_lost_ones_are_replayed_or_else_clear_the_c
 
 #[tokio::test]
 async fn silent_or_late_events_are_reported_and_the_cache_is_estimated_while_there_are_none() {
-    let cluster = Cluster::mixed(vec![node("sglang", "")]).await;
+    let mut node = node("sglang", "");
+    node.config += "connector = false\n";
+    let cluster = Cluster::mixed(vec![node]).await;
     fault(&cluster, 0, json!({"mute": true})).await;
     compute(&cluster, 0, &words(1, 200)).await;
     warns(&cluster, 0, "KV events are silent").await;
@@ -129,7 +131,16 @@ async fn each_engine_gets_priorities_in_its_own_direction_and_adapters_by_name()
 
 #[tokio::test]
 async fn parallel_ranks_share_blocks_and_a_prompt_goes_to_the_rank_that_has_it() {
-    let parallel = || node("vllm", "--data-parallel-size 2 --tensor-parallel-size 2");
+    for (kind, flags) in [
+        ("vllm", "--data-parallel-size 2 --tensor-parallel-size 2"),
+        ("sglang", "--attn-dp-size 2 --tensor-parallel-size 4 --fake-replicas 2"),
+    ] {
+        ranks_share_blocks(kind, flags).await;
+    }
+}
+
+async fn ranks_share_blocks(kind: &str, flags: &str) {
+    let parallel = || node(kind, flags);
     let cluster = Cluster::mixed(vec![parallel(), parallel()]).await;
     for node in 0..2 {
         eventually("all workers are there", async || {
@@ -206,8 +217,34 @@ async fn a_stream_leaves_an_engine_that_aborts_it_or_hangs_while_healthy() {
     }
 }
 
+#[tokio::test]
+async fn silence_for_clients_that_gave_up_counts_against_no_other_but_leads_to_a_test_request() {
+    let mut node = node("vllm", "");
+    node.config += "stall_s = 3\n";
+    let cluster = Cluster::mixed(vec![node]).await;
+    compute(&cluster, 0, &words(1, 300)).await;
+    fault(&cluster, 0, json!({"hang": true})).await;
+    let failure = eventually("it is given up", async || {
+        // The stream begins after a second without a token.
+        drop(chat(&cluster, "Hello", 5, json!({})).await);
+        let idle = async || (cluster.metric(0, "running_requests").await == 0).then_some(());
+        eventually("the request is gone", idle).await;
+        engine(&cluster, 0).await["last_failure"].as_str().map(str::to_owned)
+    });
+    assert!(failure.await.contains("a test request failed"));
+}
+
 /// A fake that the test has started.
-struct Server(Child);
+pub(crate) struct Server(Child);
+
+impl Server {
+    pub(crate) async fn listening(command: &mut Command, port: u16) -> Self {
+        let server = Self(command.stdout(Stdio::null()).spawn().unwrap());
+        let connect = async || tokio::net::TcpStream::connect(("127.0.0.1", port)).await.ok();
+        eventually("it listens", connect).await;
+        server
+    }
+}
 
 impl Drop for Server {
     fn drop(&mut self) {
@@ -225,12 +262,7 @@ async fn serve(port: u16, flags: &[String]) -> Server {
     command
         .env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../python"))
         .env("PYTHONDONTWRITEBYTECODE", "1");
-    let server = Server(command.stdout(Stdio::null()).spawn().unwrap());
-    eventually("it listens", async || {
-        tokio::net::TcpStream::connect(("127.0.0.1", port)).await.ok()
-    })
-    .await;
-    server
+    Server::listening(&mut command, port).await
 }
 
 #[tokio::test]

@@ -6,10 +6,10 @@ use crate::models::tiny;
 use crate::prompts::words;
 use crate::stream::{body, chat};
 use load::fleet::NodeOptions;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-fn guest(url: &str, model: &str) -> NodeOptions {
+pub(crate) fn guest(url: &str, model: &str) -> NodeOptions {
     let args = ["--engine", "openai", "--engine-url", url, "--model", model];
     NodeOptions { args: args.map(String::from).into(), ..NodeOptions::default() }
 }
@@ -72,6 +72,45 @@ async fn a_server_answers_through_its_node_and_gets_the_prompts_that_it_has_cach
         let (status, error) = cluster.post(0, "/v1/chat/completions", &body).await;
         assert!(status == 400 && error.to_string().contains("external server"), "{error}");
     }
+}
+
+#[tokio::test]
+async fn without_the_models_files_a_conversation_returns_to_its_server_and_is_counted_by_it() {
+    let server = async || Cluster::start(&tiny(), vec![mock("")]).await;
+    let servers: [Cluster; 2] = tokio::join!(server(), server()).into();
+    let [a, b] = servers.each_ref().map(|server| guest(&server.url(0, ""), ""));
+    let cluster = Cluster::mixed(vec![entry_only(), a, b]).await;
+    crate::engines::warns(&cluster, 1, "give --model").await;
+    let ask = async |cluster: &Cluster,
+                     entry,
+                     messages: &serde_json::Value,
+                     more: serde_json::Value| {
+        let mut body = json!({"messages": messages, "max_tokens": 9, "temperature": 0, "nvext": {"extra_fields": ["route"]}});
+        body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        cluster.post(entry, "/v1/chat/completions", &body).await
+    };
+    let mut messages = json!([{"role": "user", "content": words(1, 600)}]);
+    let (_, first) = ask(&cluster, 0, &messages, json!({})).await;
+    let (_, direct) = ask(&servers[0], 0, &messages, json!({"cache_salt": "direct"})).await;
+    assert_eq!([&first["choices"], &first["usage"]], [&direct["choices"], &direct["usage"]]);
+    eventually("its blocks are known", async || {
+        (cluster.get(0, "/admin/v1/status").await["index"]["entries"].as_u64()? > 0).then_some(())
+    })
+    .await;
+    for entry in [0, 1, 2] {
+        let more =
+            [first["choices"][0]["message"].clone(), json!({"role": "user", "content": "And?"})];
+        messages.as_array_mut().unwrap().extend(more);
+        let (_, next) = ask(&cluster, entry, &messages, json!({})).await;
+        assert_eq!(next["nvext"]["route"]["serving_node"], first["nvext"]["route"]["serving_node"]);
+        assert!(
+            next["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64() > Some(500),
+            "{next}"
+        );
+    }
+    let pin = json!({"nvext": {"retention": [{"start": 0, "priority": 0, "duration_ms": 9000}]}});
+    let hints = ask(&cluster, 0, &messages, pin).await.1["nvext"]["hints"].to_string();
+    assert!(hints.contains("rejected") && hints.contains("takes no pins"), "{hints}");
 }
 
 #[tokio::test]
@@ -144,6 +183,15 @@ async fn a_server_that_fails_every_request_is_gone_around_reported_and_its_key_i
     }
 }
 
+#[tokio::test]
+async fn a_server_that_answers_nonsense_is_named() {
+    let files = tiny().display().to_string();
+    let cluster = Cluster::mixed(vec![guest(&failing_server("m", 200).await, &files)]).await;
+    let (status, error) =
+        cluster.post(0, "/v1/chat/completions", &body(&cluster, "Hi", 5, false)).await;
+    assert!(status >= 500 && error.to_string().contains("without tokens"), "{error}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn mistakes_name_their_remedy() {
     let server = Cluster::start(&tiny(), vec![mock("")]).await;
@@ -155,34 +203,11 @@ async fn mistakes_name_their_remedy() {
         ("--engine openai --engine-url http://me:secret@127.0.0.1:1".to_owned(), 2, "key_file"),
         (format!("--engine openai --engine-url {nobody}"), 1, "start the server first"),
         (format!("--engine openai --engine-url {url}/wrong"), 1, "404"),
-        (format!("--engine openai --engine-url {url}"), 2, "give --model"),
         (format!("--engine openai --engine-url {url} --config other.toml"), 1, &server.model),
     ] {
         let ended = bench.run(&format!("start --data-dir d {} {flags}", free_ports()));
         let fault = ended.stderr.split("error: ").nth(1).unwrap_or_default();
         assert!(ended.code == Some(code) && fault.contains(words), "{flags}: {ended:?}");
         assert!(!ended.stderr.contains("secret"));
-    }
-}
-
-/// Each server needs one instruction-tuned model.
-#[tokio::test]
-async fn real_servers_answer_with_text_and_json() {
-    let Some((urls, _server)) = crate::servers::real().await else { return };
-    for url in urls.split(',') {
-        let cluster = Cluster::mixed(vec![guest(url, "")]).await;
-        let question = "Hello! How are you?";
-        let (said, _) = chat(&cluster, question, 100, json!({})).await.said().await;
-        assert!(said.text.contains(' ') && said.end == "stop", "{url}: {said:?}");
-        let (short, _) = chat(&cluster, question, 3, json!({})).await.said().await;
-        assert_eq!((short.end, &short.usage[1]), (json!("length"), &json!(3)), "{url}");
-        let city = json!({"city": {"enum": ["Köln", "北京"]}});
-        let schema = json!({"type": "object", "properties": city, "required": ["city"], "additionalProperties": false});
-        let format =
-            json!({"type": "json_schema", "json_schema": {"name": "it", "schema": schema}});
-        let (said, _) =
-            chat(&cluster, question, 100, json!({"response_format": format})).await.said().await;
-        let answer: Value = serde_json::from_str(&said.text).expect(&said.text);
-        assert!(["Köln", "北京"].contains(&answer["city"].as_str().unwrap()), "{url}: {answer}");
     }
 }

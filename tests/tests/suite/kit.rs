@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 
 /// Longest wait for anything; the machine may be busy.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// The same for what may wait for a real vLLM to start.
+/// The same for what may wait for a real engine to start.
 fn patience() -> Duration {
-    if std::env::var_os("DYNAMO_TEST_VLLM").is_some() { PATIENCE * 10 } else { PATIENCE }
+    let real = ["DYNAMO_TEST_VLLM", "DYNAMO_TEST_SGLANG"].map(std::env::var_os);
+    if real.iter().any(Option::is_some) { PATIENCE * 10 } else { PATIENCE }
 }
 
 /// Between two looks at a condition.

@@ -101,7 +101,12 @@ pub(crate) async fn are_gone(traces: &[PathBuf]) {
 }
 
 /// A stream that never ends by itself.
-async fn stream(cluster: &Cluster, node: usize, max_tokens: u32, nvext: Value) -> Stream {
+pub(crate) async fn stream(
+    cluster: &Cluster,
+    node: usize,
+    max_tokens: u32,
+    nvext: Value,
+) -> Stream {
     let mut body = body(cluster, &words(9, 100), max_tokens, true);
     (body["logit_bias"], body["stream_options"]) =
         (json!({"0": -100, "2": -100}), json!({"include_usage": true}));
@@ -109,7 +114,7 @@ async fn stream(cluster: &Cluster, node: usize, max_tokens: u32, nvext: Value) -
     Stream::open(cluster, node, Dialect::Chat, &body).await
 }
 
-async fn the_second_engine_answers_with_the_blocks_of_the_first(cluster: &Cluster) {
+pub(crate) async fn the_second_engine_answers_with_the_blocks_of_the_first(cluster: &Cluster) {
     let text = words(1, 500);
     let first = cluster.answer(&cluster.bound(0, &text, "a")).await;
     assert_eq!(first.computed, first.prompt_tokens);
@@ -143,7 +148,9 @@ async fn priorities_overtake_and_an_abort_frees_its_batch_slot(cluster: &Cluster
 }
 
 /// More than the engines' pools hold, so blocks come back from DRAM and from the peer.
-async fn a_thousand_requests_a_third_of_them_cancelled_get_the_right_answers(cluster: &Cluster) {
+pub(crate) async fn a_thousand_requests_a_third_of_them_cancelled_get_the_right_answers(
+    cluster: &Cluster,
+) {
     let call = |n: usize| Call {
         max_tokens: 4,
         ..cluster.bound(n % 2, &words(100 + n as u64 % 61, 150), "b")
@@ -175,7 +182,7 @@ async fn a_thousand_requests_a_third_of_them_cancelled_get_the_right_answers(clu
 }
 
 /// The fake has no model that could be held to a grammar.
-async fn controls_reach_the_engine(cluster: &Cluster) {
+pub(crate) async fn controls_reach_the_engine(cluster: &Cluster) {
     let ask = async |more: Value| {
         let mut body = body(cluster, "Which city? Answer in JSON.", 200, false);
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -209,7 +216,9 @@ async fn controls_reach_the_engine(cluster: &Cluster) {
     assert!(is_rome(&called["message"]["tool_calls"][0]["function"]["arguments"]), "{called}");
 }
 
-async fn the_stream_of_a_killed_engine_goes_on_and_the_engine_comes_back(cluster: &Cluster) {
+pub(crate) async fn the_stream_of_a_killed_engine_goes_on_and_the_engine_comes_back(
+    cluster: &Cluster,
+) {
     let mut stream = stream(cluster, 0, 600, json!({})).await;
     stream.content().await;
     let node = cluster.serving().await;
@@ -251,8 +260,12 @@ async fn two_engines_share_blocks_survive_a_kill_and_leave_nothing_behind() {
     }
     a_thousand_requests_a_third_of_them_cancelled_get_the_right_answers(&cluster).await;
     the_stream_of_a_killed_engine_goes_on_and_the_engine_comes_back(&cluster).await;
+    a_stopped_and_a_killed_node_leave_nothing_behind(&mut cluster).await;
+}
+
+pub(crate) async fn a_stopped_and_a_killed_node_leave_nothing_behind(cluster: &mut Cluster) {
     let [stopped, killed] =
-        [traces(&engine(&cluster, 0).await["pid"]), traces(&engine(&cluster, 1).await["pid"])];
+        [traces(&engine(cluster, 0).await["pid"]), traces(&engine(cluster, 1).await["pid"])];
     cluster.fleet.node_mut(1).kill9().await.unwrap();
     cluster.fleet.node(0).terminate().unwrap();
     assert!(cluster.fleet.node_mut(0).wait_exit(crate::kit::PATIENCE).await.unwrap().success());

@@ -1,9 +1,10 @@
 //! What a guest's cache holds: exactly, by its KV events, or else judging by the prompts sent to it.
 //!
 //! An event names a block's parent only by the engine's own hash. After a lost event, nothing built
-//! on that block could ever be named. So the salts change then, and the engine stores all anew.
+//! on that block could ever be named. So the salts change then, and the engine stores all anew. For an engine
+//! without salts, such blocks are looked for in the last prompts instead.
 
-use super::events::{Batch, Mirror, Origin, Stored};
+use super::events::{Batch, Feed, Mirror, Origin, Owner, Stored};
 use super::{GuestKind, Outbox, Server, random};
 use protocol::event::INDEX_GRANULE;
 use protocol::hash::{GRANULE, PrefixHash, RoutingKey, Token};
@@ -14,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// Prompts that are remembered, to tell whose a first block is.
 const SENT_MAX: usize = 4096;
+/// The same for an engine without salts, for which they are kept whole.
+const SENT_WHOLE_MAX: usize = 256;
 /// Events count as silent or behind after so long.
 const LATE: Duration = Duration::from_secs(10);
 /// Events are given up at so many losses, each within this time of the last: each costs the cache.
@@ -26,7 +29,8 @@ const REQUEST_TOKENS: u64 = 256;
 struct Sent {
     salt: String,
     key: Arc<RoutingKey>,
-    start: Vec<Token>,
+    /// Its first tokens, or all of them.
+    start: Arc<Vec<Token>>,
 }
 
 /// A data-parallel rank.
@@ -54,6 +58,8 @@ pub(super) struct Cache {
     outbox: Outbox,
     epoch: u128,
     sent: VecDeque<Sent>,
+    takes_salts: bool,
+    is_polled: bool,
     block_tokens: u32,
     heard: Instant,
     /// Since when an event is due.
@@ -73,7 +79,7 @@ fn granules(prefix: &[PrefixHash]) -> impl Iterator<Item = &PrefixHash> {
 
 impl Cache {
     pub(super) fn new(server: &Server, loads: bool, outbox: Outbox) -> Self {
-        let mirror = || Mirror::new(server.kind == GuestKind::Vllm);
+        let mirror = || Mirror::new(server.kind != GuestKind::Sglang, server.quirks.hides_groups);
         let rank = |_| Rank { mirror: mirror(), connected: false, load: 0, least_age: f64::MAX };
         Self {
             ranks: server.feeds.iter().map(rank).collect(),
@@ -82,6 +88,8 @@ impl Cache {
             // with a connector: what it loaded while it was given up may be wrong.
             epoch: if loads { random() } else { 0 },
             sent: VecDeque::new(),
+            takes_salts: server.quirks.takes_salts,
+            is_polled: server.feeds.iter().any(Feed::is_polled),
             block_tokens: server.block_tokens.max(INDEX_GRANULE),
             heard: Instant::now(),
             due: None,
@@ -102,6 +110,10 @@ impl Cache {
     pub(super) fn warning(&self) -> Option<String> {
         let why = match &self.broken {
             Some(why) => why.as_str(),
+            None if self.is_polled && !self.is_exact() => {
+                "the engine tells no KV events; set its kv_cache_config.event_buffer_max_size, and let \
+                 no other program poll them"
+            }
             None if self.ranks.iter().any(|rank| !rank.connected) => {
                 "the engine's KV events cannot be reached; check the endpoint in its \
                  --kv-events-config, the firewall, and that no other program takes them"
@@ -132,7 +144,7 @@ impl Cache {
         self.due = None;
         if self.is_exact() {
             self.epoch = random();
-            self.sent.clear();
+            self.sent.retain(|_| !self.takes_salts);
         }
         self.tell(GuestEvent::Emptied);
     }
@@ -155,13 +167,16 @@ impl Cache {
     }
 
     /// Chooses the rank with the least work once it has the job, and the salt.
-    pub(super) fn place(&mut self, kv: &OwnKv, prompt: &[Token]) -> Placement {
+    pub(super) fn place(&mut self, kv: &OwnKv, prompt: &Arc<Vec<Token>>) -> Placement {
         let salt = kv.key.guest_salt(self.epoch).to_string();
         if self.is_exact() {
-            if self.sent.len() == SENT_MAX {
+            let (most, start) = match self.takes_salts {
+                true => (SENT_MAX, Arc::new(prompt.iter().take(GRANULE).copied().collect())),
+                false => (SENT_WHOLE_MAX, prompt.clone()),
+            };
+            if self.sent.len() == most {
                 self.sent.pop_front();
             }
-            let start = prompt.iter().take(GRANULE).copied().collect();
             self.sent.push_back(Sent { salt: salt.clone(), key: Arc::new(kv.key.clone()), start });
         }
         let (tokens, block) = (prompt.len() as u32, self.block_tokens);
@@ -218,11 +233,23 @@ impl Cache {
         let (count, last) = self.losses;
         self.losses = (if last.elapsed() < LOSSES_WITHIN { count + 1 } else { 1 }, Instant::now());
         if self.losses.0 >= LOSSES_MAX {
-            self.give_up("KV events keep getting lost; give --kv-events-config a replay_endpoint, and restart the engine".into());
+            let remedy = match self.is_polled {
+                true => {
+                    "raise kv_cache_config.event_buffer_max_size, let no other program poll them"
+                }
+                false => "give --kv-events-config a replay_endpoint",
+            };
+            self.give_up(format!("KV events keep getting lost; {remedy}, and restart the engine"));
         }
     }
 
-    pub(super) fn give_up(&mut self, why: String) {
+    pub(super) fn unreadable(&mut self, why: &str) {
+        self.give_up(format!(
+            "a KV event cannot be read ({why}); use a supported version of the engine"
+        ));
+    }
+
+    fn give_up(&mut self, why: String) {
         self.change(|cache| cache.broken = Some(why));
     }
 
@@ -236,6 +263,7 @@ impl Cache {
         let (rank, sent) = (&mut self.ranks[at], &self.sent);
         rank.least_age = rank.least_age.min(age);
         self.behind = age - rank.least_age > LATE.as_secs_f64();
+        let owner = if self.takes_salts { salted_owner } else { unsalted_owner };
         let Some(changes) = rank.mirror.apply(batch, |stored| owner(sent, stored)) else {
             return self.lose("the engine's cache groups have changed or overflowed");
         };
@@ -251,17 +279,28 @@ impl Cache {
     }
 }
 
-/// The key of the prompt that a first block belongs to, if that is certain.
-fn owner(sent: &VecDeque<Sent>, stored: &Stored) -> Option<Arc<RoutingKey>> {
+/// The prompt that a first block belongs to, if that is certain.
+fn salted_owner(sent: &VecDeque<Sent>, stored: &Stored) -> Option<Owner> {
     let mut recent = sent.iter().rev();
-    match &stored.origin {
-        Origin::Salts(salts) => {
-            recent.find(|sent| salts.contains(&sent.salt)).map(|sent| sent.key.clone())
-        }
+    let owner = match &stored.origin {
+        _ if stored.parent.is_some() => return None,
+        Origin::Salts(salts) => recent.find(|sent| salts.contains(&sent.salt))?,
         Origin::Untold => {
             let mut fitting = recent.filter(|sent| stored.tokens.starts_with(&sent.start));
             let first = fitting.next()?;
-            fitting.all(|other| other.salt == first.salt).then(|| first.key.clone())
+            fitting.all(|other| other.salt == first.salt).then_some(first)?
         }
-    }
+    };
+    Some((owner.key.clone(), Vec::new()))
+}
+
+/// The last prompt that goes on as the blocks do, from one of its block boundaries to its end or theirs.
+fn unsalted_owner(sent: &VecDeque<Sent>, stored: &Stored) -> Option<Owner> {
+    let (size, is_first) = (stored.block_tokens as usize, stored.parent.is_none());
+    sent.iter().rev().find_map(|Sent { key, start: prompt, .. }| {
+        let places = if is_first { 0..1 } else { 1..prompt.len() / size };
+        let fits = |at: &usize| prompt[*at..].iter().zip(&stored.tokens).all(|(a, b)| a == b);
+        let at = places.rev().map(|block| block * size).find(fits)?;
+        Some((key.clone(), prompt[..at].to_vec()))
+    })
 }

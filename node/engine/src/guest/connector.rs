@@ -1,9 +1,12 @@
-//! The node's side of the vLLM connector (`python/dynamo_node`). `docs/formats.md` has the protocol.
+//! The node's side of the connector (`python/dynamo_node`). `docs/formats.md` has the protocol.
 //!
 //! vLLM's scheduler asks which blocks of a request lie in DRAM and says which have become full. Its
 //! workers read the former from the DRAM pool, which they map read-only, and write the latter to a
 //! staging area. The node copies them from there into the pool.
+//!
+//! SGLang's workers copy in the same way, but each asks for itself, and by SGLang's [`keys`].
 
+mod keys;
 mod loans;
 mod messages;
 mod offer;
@@ -19,18 +22,21 @@ use crate::api::Job;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kernels::Pool;
+use keys::Keys;
 use loans::Loans;
-use messages::{Copier, Hello, Layout, Message, Role};
+use messages::{Copier, Hello, Layout, Message, Role, Wish};
 use protocol::block::{ContentDigest, SlotRef};
 use protocol::checkpoint::worth;
+use protocol::hash::Token;
 use protocol::op::{Copied, EngineEvent, EngineOp, Grant, GuestEvent, OwnKv};
 use protocol::prompt::PromptSources;
+use protocol::time::Time;
 use serde_json::{Value, json};
 use socket::Peer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -41,10 +47,14 @@ const STAGING_BYTES: u64 = 1 << 30;
 const STAGING_BLOCKS_MIN: u32 = 4;
 /// Threads that copy and hash.
 const COPIERS: usize = 4;
+/// Between two looks at blocks that are fetched for SGLang, or that it saves.
+const LOOK_EVERY: Duration = Duration::from_millis(2);
+/// SGLang saves after a request has ended. It is not waited for when no block has come for so long.
+const SAVES_WITHIN: Duration = Duration::from_secs(5);
 
 /// The warning for an engine that runs without the connector.
 pub(super) fn unshared(why: &str) -> String {
-    format!("vLLM's KV blocks do not reach DRAM, NVMe or other nodes: {why}")
+    format!("the engine's KV blocks do not reach DRAM, NVMe or other nodes: {why}")
 }
 
 /// The warning for an engine that runs without the CUDA copier.
@@ -159,12 +169,50 @@ impl Connector {
     }
 
     /// Offers a job's blocks to the engine. The loan takes the job's guard.
-    pub(super) fn lend(&self, job: &mut Job, kv: &OwnKv, grant: Grant) -> LoanId {
+    pub(super) fn lend(&self, job: &mut Job, kv: &OwnKv, grant: Grant, salt: &str) -> LoanId {
         let guard = std::mem::replace(&mut job.guard, Box::new(()));
-        lock(&self.state).loans.open(&job.prompt, kv, grant, guard)
+        // An adapter's keys depend on an id that SGLang draws.
+        let keys = (self.layout.keyed && job.controls.lora.is_none())
+            .then(|| Keys::new(salt, &job.prompt, self.layout.block_tokens));
+        lock(&self.state).loans.open(&job.prompt, kv, grant, guard, keys)
     }
 
-    pub(super) fn job_ended(&self, loan: LoanId) {
+    fn now(&self) -> Time {
+        Time(self.epoch.elapsed().as_nanos() as u64)
+    }
+
+    /// SGLang gets a request when its blocks are in DRAM, because one lookup that waits would delay all others.
+    pub(super) async fn until_fetched(&self, loan: LoanId) {
+        while self.layout.keyed && lock(&self.state).loans.is_fetching(loan, self.now()) {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// With its first token SGLang has told the prompt's `cached` tokens, and how many of them it has `loaded`.
+    pub(super) fn started(&self, loan: LoanId, cached: u32, loaded: u32) {
+        if self.layout.keyed {
+            lock(&self.state).loans.started(loan, cached, loaded);
+        }
+    }
+
+    /// The keys of the answer's blocks follow from its tokens.
+    pub(super) fn answered(&self, loan: LoanId, tokens: &[Token]) {
+        if self.layout.keyed {
+            lock(&self.state).loans.answered(loan, tokens);
+        }
+    }
+
+    /// The engine has `computed` so many of the job's tokens. Returns when it has saved them, or will not.
+    pub(super) async fn job_ended(&self, loan: LoanId, computed: u32) {
+        let (mut last, mut since) = (0, Instant::now());
+        while since.elapsed() < SAVES_WITHIN {
+            match lock(&self.state).loans.unsaved(loan, computed) {
+                0 => break,
+                unsaved if unsaved != last => (last, since) = (unsaved, Instant::now()),
+                _ => {}
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
         lock(&self.state).loans.job_ended(loan);
     }
 
@@ -250,8 +298,7 @@ impl Connector {
                 let whole = workers
                     .get(&group)
                     .is_some_and(|some| some.len() == self.layout.workers as usize);
-                let now = protocol::time::Time(self.epoch.elapsed().as_nanos() as u64);
-                Some(json!(whole.then(|| loans.claim(&question, now)).flatten()))
+                Some(json!(whole.then(|| loans.claim(&question, self.now())).flatten()))
             }
             Message::Step { requests } => {
                 let plan = loans.step(&requests);
@@ -271,6 +318,17 @@ impl Connector {
                 (figures.lost_checkpoints, figures.loaded_again) =
                     (loans.lost_checkpoints, loans.loaded_again);
                 Some(json!(plan))
+            }
+            Message::Pages(pages) => {
+                let found = loans.pages(group, &pages);
+                let copies =
+                    found.slots.iter().flatten().count() as u64 * u64::from(pages.part == 0);
+                match pages.wish {
+                    Wish::Look => {}
+                    Wish::Load => figures.loaded_blocks += copies,
+                    Wish::Save => figures.saved_blocks += copies,
+                }
+                Some(json!(found))
             }
             Message::End { loan } => {
                 loans.request_ended(loan);

@@ -1,15 +1,18 @@
 //! What differs between engines: their command line, their requests and their answers.
 
+pub(super) mod chat;
 mod grammar;
-mod openai;
+pub(super) mod llama_cpp;
+pub(super) mod ollama;
+pub(super) mod openai;
 pub(super) mod sglang;
+pub(super) mod trtllm;
 pub(super) mod vllm;
-
-pub(super) use openai::OpenAi;
 
 use super::nixl::Handoff;
 use super::reply::{Error, Reply};
 use crate::api::Job;
+use model::Conversation;
 use protocol::controls::Logprobs;
 use protocol::hash::Token;
 use protocol::prompt::Refusal;
@@ -18,22 +21,27 @@ use std::path::Path;
 
 /// An engine's HTTP interface.
 pub(super) trait Dialect: Send + Sync {
-    /// A route that answers quickly while the engine is well.
-    fn health(&self) -> &'static str;
-
-    /// Whether prompts go as text instead of token ids.
-    fn takes_text(&self) -> bool {
-        false
-    }
-
-    /// Route and body of a request for one token, if the engine is to be tested with one.
-    fn probe(&self, model: &str) -> Option<(&'static str, Value)>;
+    /// Route and body of a request for one token.
+    fn probe(&self, model: &str) -> (&'static str, Value);
 
     /// A job as a request. What the engine would ignore is refused.
     fn request(&self, call: &Call<'_>) -> Result<Request, Refusal>;
 
+    /// The dialect in which the same server takes messages.
+    fn for_messages(&self) -> Box<dyn Dialect>;
+
     /// Adds one event of a stream to what it has said.
-    fn read(&self, event: &Value, reply: &mut Reply) -> Result<(), Error>;
+    fn read(&self, data: &str, reply: &mut Reply) -> Result<(), Error>;
+}
+
+/// The form in which a server gets prompts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Takes {
+    Tokens,
+    Text,
+    /// And text for plain completions.
+    Messages,
 }
 
 /// A job, and what the shell has decided about it.
@@ -43,6 +51,11 @@ pub(super) struct Call<'a> {
     pub(super) model: &'a str,
     /// Never more than the context has room for, which servers refuse.
     pub(super) max_tokens: u32,
+    /// The server's context, in its tokens.
+    pub(super) context: u32,
+    /// The prompt as text, unless the server takes token ids.
+    pub(super) text: &'a str,
+    pub(super) conversation: Option<&'a Conversation>,
     pub(super) salt: &'a str,
     /// The data-parallel rank, where there are several.
     pub(super) rank: Option<u32>,
@@ -54,9 +67,15 @@ pub(super) struct Call<'a> {
 pub(super) struct Request {
     pub(super) path: &'static str,
     pub(super) header: Option<(&'static str, String)>,
-    /// The body but for its prompt, which goes into the field named here.
     pub(super) body: Value,
-    pub(super) prompt: &'static str,
+    /// The field that is added for the prompt's token ids.
+    pub(super) tokens: Option<&'static str>,
+}
+
+impl Request {
+    fn new(path: &'static str, body: Value, tokens: Option<&'static str>) -> Self {
+        Self { path, header: None, body, tokens }
+    }
 }
 
 /// What an engine that the node starts is told.
@@ -67,6 +86,8 @@ pub(super) struct Setup<'a> {
     pub(super) port: u16,
     /// ZeroMQ addresses for KV events and for their replay.
     pub(super) events: [&'a str; 2],
+    /// A file with the engine's key, as SGLang reads it.
+    pub(super) key_file: &'a Path,
     /// The connector's socket, if it is to be used.
     pub(super) connector: Option<&'a Path>,
     /// NixlConnector runs beside it.
@@ -82,24 +103,66 @@ fn unsupported<T>(what: &str) -> Result<T, Refusal> {
     )))
 }
 
-/// The sampling fields that vLLM and SGLang share. All are sent, because a model's files can change
-/// their defaults.
-fn sampling(job: &Job) -> Value {
+/// How engines differ in their sampling fields.
+#[derive(Clone, Copy)]
+pub(super) struct Spelling {
+    /// The value that turns this filter off.
+    top_k: i64,
+    repetition_penalty: &'static str,
+}
+
+const VLLM: Spelling = Spelling { top_k: -1, repetition_penalty: "repetition_penalty" };
+const LLAMA_CPP: Spelling = Spelling { top_k: 0, repetition_penalty: "repeat_penalty" };
+
+/// All sampling fields are sent, because a model's files can change their defaults.
+fn sampling(job: &Job, Spelling { top_k, repetition_penalty }: Spelling) -> Value {
     let (sampling, controls) = (job.sampling, &job.controls);
     let mut fields = json!({
         "temperature": sampling.temperature,
         "top_p": sampling.top_p.max(f32::MIN_POSITIVE),
-        "top_k": if sampling.top_k == 0 { -1 } else { i64::from(sampling.top_k) },
+        "top_k": if sampling.top_k == 0 { top_k } else { sampling.top_k.min(i32::MAX as u32).into() },
         "min_p": sampling.min_p,
         "frequency_penalty": controls.frequency_penalty,
         "presence_penalty": controls.presence_penalty,
-        "repetition_penalty": controls.repetition_penalty.unwrap_or(1.0),
-        "stop_token_ids": job.limits.stop_tokens,
+        repetition_penalty: controls.repetition_penalty.unwrap_or(1.0),
     });
     if let Some(biases) = logit_bias(job) {
         fields["logit_bias"] = biases;
     }
     fields
+}
+
+/// The same for llama.cpp's sampler, whose penalties otherwise see only the last 64 tokens.
+fn llama_cpp_sampling(call: &Call<'_>) -> Value {
+    let mut fields = sampling(call.job, LLAMA_CPP);
+    let neutral = [("frequency_penalty", 0.0), ("presence_penalty", 0.0), ("repeat_penalty", 1.0)];
+    let has_penalty = neutral.iter().any(|(name, value)| fields[name] != *value);
+    add(
+        &mut fields,
+        [("repeat_last_n", has_penalty.then(|| call.context.into())), ("seed", seed(call.job))],
+    );
+    fields
+}
+
+/// The client's seed, in a range that every server takes.
+fn seed(job: &Job) -> Option<Value> {
+    job.sampling.chosen_seed().map(|seed| (seed % (1 << 31)).into())
+}
+
+/// Adds fields to an object, but for those without a value.
+fn add<const N: usize>(object: &mut Value, fields: [(&str, Option<Value>); N]) {
+    for (name, value) in fields {
+        value.into_iter().for_each(|value| object[name] = value);
+    }
+}
+
+/// Refuses what only engines with an interface for token ids can do.
+fn plain(job: &Job) -> Result<(), Refusal> {
+    match &job.controls {
+        controls if controls.logprobs.is_some() => unsupported("log probabilities"),
+        controls if controls.lora.is_some() => unsupported("LoRA adapters"),
+        _ => Ok(()),
+    }
 }
 
 fn logit_bias(job: &Job) -> Option<Value> {
@@ -109,6 +172,10 @@ fn logit_bias(job: &Job) -> Option<Value> {
 
 fn count(value: &Value) -> Option<u32> {
     value.as_u64()?.try_into().ok()
+}
+
+fn text(value: &Value) -> Option<String> {
+    value.as_str().map(str::to_owned)
 }
 
 fn items(value: &Value) -> &[Value] {

@@ -1,13 +1,14 @@
-//! Follows an engine's KV events over ZeroMQ, in order and without gaps.
+//! Follows an engine's KV events, in order and without gaps.
 
 mod batch;
 mod mirror;
+mod polled;
 #[cfg(test)]
 mod tests;
 mod zmtp;
 
 pub(super) use batch::{Batch, Origin, Stored};
-pub(super) use mirror::Mirror;
+pub(super) use mirror::{Mirror, Owner};
 
 use super::server::Endpoint;
 use super::{Shared, lock};
@@ -64,13 +65,27 @@ impl Address {
             Self::Unix(path) => Socket::open(UnixStream::connect(path).await?, kind).await,
         }
     }
+
+    async fn subscribe(&self) -> io::Result<Socket> {
+        let mut socket = match (self.connect("SUB").await, self) {
+            (Err(_), Self::Loopback(at)) => {
+                let (stream, _) = TcpListener::bind(at).await?.accept().await?;
+                Socket::open(stream, "SUB").await?
+            }
+            (socket, _) => socket?,
+        };
+        socket.send(&[&[1]]).await?;
+        sleep(SUBSCRIBING).await;
+        Ok(socket)
+    }
 }
 
 /// Where one data-parallel rank publishes.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Feed {
     pub(super) rank: u32,
-    events: Address,
+    /// A ZeroMQ publisher; without one, the server is polled for all its ranks.
+    events: Option<Address>,
     replay: Option<Address>,
 }
 
@@ -83,24 +98,19 @@ impl Feed {
         replay: Option<&str>,
     ) -> Option<Self> {
         let replay = replay.and_then(|replay| Address::parse(server, replay));
-        Some(Self { rank, events: Address::parse(server, events)?, replay })
+        Some(Self { rank, events: Some(Address::parse(server, events)?), replay })
     }
 
-    pub(super) fn has_replay(&self) -> bool {
-        self.replay.is_some()
+    pub(super) fn polled() -> Self {
+        Self { rank: 0, events: None, replay: None }
     }
 
-    async fn subscribe(&self) -> io::Result<Socket> {
-        let mut socket = match (self.events.connect("SUB").await, &self.events) {
-            (Err(_), Address::Loopback(at)) => {
-                let (stream, _) = TcpListener::bind(at).await?.accept().await?;
-                Socket::open(stream, "SUB").await?
-            }
-            (socket, _) => socket?,
-        };
-        socket.send(&[&[1]]).await?;
-        sleep(SUBSCRIBING).await;
-        Ok(socket)
+    pub(super) fn is_polled(&self) -> bool {
+        self.events.is_none()
+    }
+
+    pub(super) fn lacks_replay(&self) -> bool {
+        self.replay.is_none() && !self.is_polled()
     }
 }
 
@@ -142,18 +152,14 @@ impl Follower<'_> {
     async fn follow(&mut self, mut socket: Socket, events: &Sender<EngineEvent>) {
         while let Ok(frames) = socket.receive().await {
             let read = numbered(&frames).ok_or_else(|| "it has no sequence number".to_owned());
-            let (seq, batch) = match read
-                .and_then(|(seq, payload)| Ok((seq, Batch::parse(payload)?)))
-            {
-                Ok(read) => read,
-                Err(why) => {
-                    let why = format!(
-                        "a KV event cannot be read ({why}); use a supported version of the engine"
-                    );
-                    lock(&self.guest.cache).give_up(why);
-                    continue;
-                }
-            };
+            let (seq, batch) =
+                match read.and_then(|(seq, payload)| Ok((seq, Batch::parse(payload)?))) {
+                    Ok(read) => read,
+                    Err(why) => {
+                        lock(&self.guest.cache).unreadable(&why);
+                        continue;
+                    }
+                };
             // The engine drops what it replays beyond its buffer, so one replay may not be enough.
             while let Turn::Gap(from) = turn(self.last, seq, batch.time) {
                 let _ = self.replay(from, seq).await;
@@ -198,8 +204,9 @@ impl Follower<'_> {
 /// Follows every rank for as long as the guest lives.
 pub(super) async fn follow_all(guest: &Shared, events: &Sender<EngineEvent>) -> Infallible {
     let ranks = guest.server.feeds.iter().enumerate().map(async |(at, feed)| {
+        let Some(address) = &feed.events else { return polled::follow(guest, events).await };
         loop {
-            if let Ok(Ok(socket)) = timeout(WITHIN, feed.subscribe()).await {
+            if let Ok(Ok(socket)) = timeout(WITHIN, address.subscribe()).await {
                 lock(&guest.cache).connect(at, true);
                 Follower { guest, at, last: None }.follow(socket, events).await;
                 lock(&guest.cache).connect(at, false);

@@ -1,8 +1,9 @@
 //! Watches a guest: its process, its health route, and whether its answers move.
 
+use super::dialect::Takes;
 use super::process::Process;
-use super::server::cause;
-use super::{Shared, lock};
+use super::server::{cause, text};
+use super::{Server, Shared, lock};
 use crate::api::Health;
 use protocol::event::EngineLoad;
 use protocol::op::EngineEvent;
@@ -13,7 +14,9 @@ use tokio::time::sleep;
 
 /// Between two health checks of the server.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A server that fails so many requests in a row is given up, whatever its health check says.
+/// The same for a healthy one on another machine that gets messages, which may be a hosted service.
+const CHECK_HOSTED_EVERY: Duration = Duration::from_secs(15);
+/// A server that fails so many requests in a row gets a test request, whatever its health check says.
 const FAILURES_MAX: u32 = 3;
 /// Between two reports of load.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
@@ -22,6 +25,9 @@ const PREFILL_MARGIN: f32 = 10.0;
 const TOKENS_S_MIN: f32 = 10.0;
 /// Longest wait for prefills.
 const PREFILL_MAX_S: f32 = 1800.0;
+
+/// Why an engine is given up whose server now has other facts.
+pub(super) const CHANGED: &str = "its server has another model or other settings now";
 
 impl Shared {
     /// Returns when the engine is to be given up, and says why.
@@ -47,7 +53,8 @@ impl Shared {
 
     /// Tells of the load whenever it changes, until the engine dies or hangs.
     async fn report(&self, stall: Duration) -> String {
-        let (mut last, mut silent) = (None, Duration::ZERO);
+        // How long it has had work and sent nothing: since it was last idle, and in all.
+        let (mut last, mut silent, mut unanswered) = (None, Duration::ZERO, Duration::ZERO);
         loop {
             let load = {
                 let state = lock(&self.state);
@@ -63,9 +70,16 @@ impl Shared {
             }
             // Counted in steps, so that a pause of the whole machine is no hang.
             if self.progress.swap(false, Ordering::Relaxed) {
-                silent = Duration::ZERO;
+                (silent, unanswered) = (Duration::ZERO, Duration::ZERO);
             } else if load.running > 0 {
-                silent += REPORT_EVERY;
+                (silent, unanswered) = (silent + REPORT_EVERY, unanswered + REPORT_EVERY);
+            }
+            if self.was_idle.swap(false, Ordering::Relaxed) {
+                silent = Duration::ZERO;
+                // Clients that give up early would hide a hang for ever.
+                if unanswered > stall {
+                    (lock(&self.state).failures, unanswered) = (FAILURES_MAX, Duration::ZERO);
+                }
             }
             let rate = Some(load.prefill_rate / PREFILL_MARGIN).filter(|rate| *rate > 0.0);
             let prefills = load.prefill_tokens as f32 / rate.unwrap_or(TOKENS_S_MIN);
@@ -84,42 +98,56 @@ impl Shared {
     }
 
     async fn keep_checking(&self, stall: Duration) -> String {
+        let is_hosted = self.server.takes == Takes::Messages && !self.server.endpoint.is_local();
+        let mut checked = Instant::now();
         loop {
             sleep(CHECK_EVERY).await;
-            self.check().await;
-            if lock(&self.state).failures >= FAILURES_MAX && self.is_probed() {
-                // The requests may have been at fault, and a restart takes minutes.
-                match self.server.probe(stall).await {
-                    Ok(()) => lock(&self.state).failures = 0,
-                    Err(error) => {
-                        return format!("it failed several requests in a row: {}", error.message);
-                    }
+            if !is_hosted || !self.is_healthy() || checked.elapsed() >= CHECK_HOSTED_EVERY {
+                self.check().await;
+                checked = Instant::now();
+            }
+            if lock(&self.state).failures < FAILURES_MAX {
+                continue;
+            }
+            // The requests may have been at fault, and a restart takes minutes.
+            let tested = self.server.probe(stall).await.err().filter(|error| match error.status {
+                400 | 422 => self.server.quirks.blames_clients || self.server.pid.is_some(),
+                status => status != 429,
+            });
+            let mut state = lock(&self.state);
+            match tested {
+                None => state.failures = 0,
+                Some(error) if state.answering == 0 => {
+                    return format!("it failed several requests in a row: {}", error.message);
                 }
+                Some(_) => {}
             }
         }
     }
 
-    fn is_probed(&self) -> bool {
-        self.server.dialect.probe(&self.server.model).is_some()
+    pub(super) fn is_healthy(&self) -> bool {
+        lock(&self.state).health == Health::Healthy
     }
 
-    /// Counts a request that the server failed. One that still runs others is not given up.
+    /// Counts a request that the server failed.
     pub(super) fn failed(&self, refusal: &Refusal) {
         tracing::warn!(%refusal, "the engine's server failed a request");
-        let mut state = lock(&self.state);
-        state.failures += 1;
-        let probed = self.is_probed();
-        if state.failures >= FAILURES_MAX && state.load.running <= 1 && !probed {
-            let reason =
-                format!("its server failed {} requests in a row: {refusal}", state.failures);
-            state.health = Health::Died { reason };
-        }
+        lock(&self.state).failures += 1;
     }
 
     /// Asks the server how it is.
     pub(super) async fn check(&self) -> Health {
-        let health = match self.server.endpoint.get(self.server.dialect.health()).send().await {
-            Ok(response) if !response.status().is_server_error() => Health::Healthy,
+        let Server { endpoint, watch, model, .. } = &self.server;
+        let health = match endpoint.get(&watch.path).send().await {
+            Ok(response) if !response.status().is_server_error() => {
+                if response.status().is_success()
+                    && text(response).await.is_ok_and(|answer| watch.has_changed(&answer, model))
+                {
+                    Health::Died { reason: CHANGED.into() }
+                } else {
+                    Health::Healthy
+                }
+            }
             Ok(response) => {
                 Health::Sick { reason: format!("its server answers {}", response.status()) }
             }

@@ -2,13 +2,15 @@
 
 use super::cache::Placement;
 use super::connector::LoanId;
-use super::dialect::Call;
+use super::dialect::{Call, Takes, chat, llama_cpp};
+use super::health::CHANGED;
 use super::nixl::{self, Handoff};
 use super::reply::{self, Reply};
 use super::server::{self, cause};
-use super::{Shared, lock};
+use super::{Server, Shared, lock};
 use crate::api::{Health, Job};
 use crate::meter::Step;
+use model::Conversation;
 use protocol::event::EngineLoad;
 use protocol::hash::Token;
 use protocol::op::OwnKv;
@@ -28,11 +30,27 @@ const MEASURED_TOKENS_MIN: u32 = 256;
 /// Longest wait for the body of an error.
 const ERROR_WITHIN: Duration = Duration::from_secs(10);
 
+/// A server that fails at every request says so within this time.
+const BLAME_WITHIN: Duration = Duration::from_secs(2);
+/// Words of errors about a prompt that is too long.
+const TOO_LONG: [&str; 5] =
+    ["context length", "context size", "maximum model length", "max_seq_len", "max_num_tokens"];
+
 /// Why a job ends without an answer.
 enum Trouble {
     Refused(Refusal),
     /// The server may have crashed over it. If it lives, this is said.
     Broke(Refusal),
+    /// The server's cache has no room for all that it runs.
+    Full,
+}
+
+/// The two largest numbers in a server's error are what the request needs, and the limit.
+fn too_long(message: &str) -> Option<Refusal> {
+    let numbers = message.split(|c: char| !c.is_ascii_digit()).filter_map(|it| it.parse().ok());
+    let mut numbers: std::collections::BTreeSet<u32> = numbers.collect();
+    let (tokens, limit) = numbers.pop_last().zip(numbers.pop_last())?;
+    Some(Refusal::TooLong { tokens, limit })
 }
 
 fn broke(error: &reqwest::Error) -> Trouble {
@@ -58,6 +76,8 @@ pub(super) struct Running {
     /// When its last tokens were passed on.
     last: Option<Instant>,
     tokens: u32,
+    /// The engine has computed the last of them too, because it ended at a stop token.
+    has_stopped: bool,
 }
 
 impl Running {
@@ -66,7 +86,8 @@ impl Running {
         let prompt_tokens = job.prompt.len() as u32;
         let placement = lock(&shared.cache).place(&kv, &job.prompt);
         let connector = shared.connector.as_ref().zip(kv.loan.take());
-        let loan = connector.map(|(connector, grant)| connector.lend(&mut job, &kv, grant));
+        let loan = connector
+            .map(|(connector, grant)| connector.lend(&mut job, &kv, grant, &placement.salt));
         let (uncached, sent) = (prompt_tokens.saturating_sub(kv.cached), Instant::now());
         let part = kv.nixl.take().filter(|_| shared.server.nixl && loan.is_some());
         let handoff = part.as_ref().and_then(Handoff::new);
@@ -85,6 +106,7 @@ impl Running {
             first: None,
             last: None,
             tokens: 0,
+            has_stopped: false,
         };
         running.count(u32::saturating_add);
         running
@@ -97,9 +119,11 @@ impl Running {
             let last = match self.answer().await {
                 Ok(finish) => StreamItem::Finished(finish),
                 Err(Trouble::Refused(refusal)) => StreamItem::Failed(refusal),
+                Err(Trouble::Full) => StreamItem::Finished(self.give_way().await),
                 Err(Trouble::Broke(refusal)) => {
                     StreamItem::Failed(match self.shared.check().await {
                         Health::Healthy => refusal,
+                        Health::Died { reason } if reason == CHANGED => Refusal::Gone,
                         Health::Sick { reason } | Health::Died { reason } => {
                             Refusal::Crashed(reason)
                         }
@@ -119,9 +143,25 @@ impl Running {
         }
         self.count(u32::saturating_sub);
         lock(&self.shared.cache).leave(&self.placement);
-        if let Some((connector, loan)) = self.shared.connector.as_ref().zip(self.loan) {
-            connector.job_ended(loan);
+        {
+            let mut state = lock(&self.shared.state);
+            state.answering -= u32::from(self.first.is_some());
+            self.shared.was_idle.fetch_or(state.load.running == 0, Ordering::Relaxed);
         }
+        let Self { shared, job, loan, first, prompt_tokens, tokens, has_stopped, .. } = self;
+        if let Some((connector, loan)) = shared.connector.as_ref().zip(loan) {
+            drop((job, sink));
+            let computed = first.map(|_| prompt_tokens + tokens - u32::from(!has_stopped));
+            connector.job_ended(loan, computed.unwrap_or(0)).await;
+        }
+    }
+
+    /// Ends the attempt as preempted, so that its entry node continues it. Later ones are admitted by their tokens.
+    async fn give_way(&mut self) -> Finish {
+        self.shared.share_slots();
+        self.start(&Reply::default()).await;
+        let (prompt, output_tokens) = (self.with_cached(0, None), self.tokens);
+        Finish { reason: FinishReason::ContextFull, prompt, output_tokens }
     }
 
     /// Adds itself to the load, or takes itself away.
@@ -150,10 +190,29 @@ impl Running {
     fn request(&self) -> Result<reqwest::RequestBuilder, Refusal> {
         let Shared { server, processor, begins, .. } = &*self.shared;
         let (job, loan) = (&self.job, self.loan.map(|loan| loan.to_string()));
+        let mut text = String::new();
+        if server.takes != Takes::Tokens {
+            let rest = job.prompt.strip_prefix(begins.as_slice()).filter(|rest| !rest.is_empty());
+            text = processor.tokenizer().source(rest.unwrap_or(&job.prompt));
+        }
+        let conversation = match (server.takes == Takes::Messages)
+            .then(|| Conversation::read(&text))
+        {
+            Some(Some(Ok(conversation))) if job.resumed == 0 => Some(conversation),
+            Some(Some(_)) => {
+                let why =
+                    "this model's server renders messages itself, so it cannot continue an answer";
+                return Err(Refusal::Unsupported(why.into()));
+            }
+            _ => None,
+        };
         let request = server.dialect.request(&Call {
             job,
             model: &server.model,
-            max_tokens: self.max_tokens(),
+            max_tokens: self.max_tokens().min(server.context),
+            context: server.context,
+            text: &text,
+            conversation: conversation.as_ref(),
             salt: &self.placement.salt,
             rank: server
                 .feeds
@@ -163,41 +222,59 @@ impl Running {
             loan: loan.as_deref(),
             handoff: self.handoff.as_ref(),
         })?;
-        // Written straight from the tokens: as a JSON value a long prompt takes megabytes.
-        let prompt = if server.dialect.takes_text() {
-            let rest = job.prompt.strip_prefix(begins.as_slice()).filter(|rest| !rest.is_empty());
-            serde_json::to_string(&processor.tokenizer().source(rest.unwrap_or(&job.prompt)))
-        } else {
-            serde_json::to_string(&*job.prompt)
-        };
-        let (field, prompt, rest) =
-            (request.prompt, prompt.unwrap_or_default(), request.body.to_string());
+        let mut body = request.body.to_string();
+        if let Some(field) = request.tokens {
+            // Written straight from the tokens: as a JSON value a long prompt takes megabytes.
+            let prompt = serde_json::to_string(&*job.prompt).unwrap_or_default();
+            body = format!("{{\"{field}\":{prompt},{}", &body[1..]);
+        }
         let post = server.endpoint.request(Method::POST, request.path);
         let post =
             request.header.into_iter().fold(post, |post, (name, value)| post.header(name, value));
-        let body = format!("{{\"{field}\":{prompt},{}", &rest[1..]);
         Ok(post.header("content-type", "application/json").body(body))
     }
 
     async fn post(&mut self) -> Result<Response, Trouble> {
         let request = self.request().map_err(Trouble::Refused)?;
+        // A server that was loading may have come back with another model.
+        if !self.shared.is_healthy() && matches!(self.shared.check().await, Health::Died { .. }) {
+            return Err(Trouble::Refused(Refusal::Gone));
+        }
         let response = request.send().await.map_err(|error| broke(&error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        let text = timeout(ERROR_WITHIN, server::text(response)).await.unwrap_or_default();
-        let message = reply::message(&self.shared.server.endpoint.without_key(&text));
-        Err(self.trouble(reply::Error { message, status: status.as_u16() }))
+        let text = timeout(ERROR_WITHIN, server::text(response)).await;
+        let text = text.ok().and_then(Result::ok).unwrap_or_default();
+        let Shared { server, .. } = &*self.shared;
+        let (message, mut status) =
+            (reply::message(&server.endpoint.without_key(&text)), status.as_u16());
+        if status == 400
+            && server.quirks.blames_clients
+            && server.probe(BLAME_WITHIN).await.is_err_and(|error| error.status != 0)
+        {
+            status = 0;
+        }
+        Err(self.trouble(reply::Error { message, status }))
     }
 
     fn trouble(&self, reply::Error { message, status }: reply::Error) -> Trouble {
-        let message = self.shared.server.endpoint.without_key(&message);
-        let too_long = ["context", "maximum model length"].iter().any(|it| message.contains(it));
-        let tokens = self.prompt_tokens;
+        let server = &self.shared.server;
+        let message = server.endpoint.without_key(&message);
+        let is_too_long =
+            matches!(status, 0 | 400) && TOO_LONG.iter().any(|it| message.contains(it));
+        // Without numbers, only a prompt that the node could not count is known to be too long.
+        let estimated = (server.takes == Takes::Messages).then(|| Refusal::TooLong {
+            tokens: self.with_cached(0, None).computed.max(server.context),
+            limit: server.context.saturating_sub(1),
+        });
+        if let Some(refusal) = too_long(&message).or(estimated).filter(|_| is_too_long) {
+            return Trouble::Refused(refusal);
+        }
         Trouble::Refused(match status {
+            _ if message.contains(llama_cpp::CACHE_FULL) => return Trouble::Full,
             429 | 503 => Refusal::Busy { retry_after: Span::secs(1) },
-            400 if too_long => Refusal::TooLong { tokens, limit: tokens.saturating_sub(1) },
             400 | 422 => {
                 Refusal::Unsupported(format!("the model's server refused the request: {message}"))
             }
@@ -212,6 +289,10 @@ impl Running {
 
     /// Streams the answer. After a read by NIXL has failed, the prompt is sent again to be computed.
     async fn answer(&mut self) -> Result<Finish, Trouble> {
+        if let Some((connector, loan)) = self.shared.connector.as_ref().zip(self.loan) {
+            connector.until_fetched(loan).await;
+            self.sent = Instant::now();
+        }
         let outcome = self.stream().await;
         if let Err(Trouble::Broke(refusal)) = &outcome
             && self.first.is_none()
@@ -230,8 +311,9 @@ impl Running {
     }
 
     async fn stream(&mut self) -> Result<Finish, Trouble> {
-        let (mut response, mut reply) = (self.post().await?, Reply::default());
-        let (shared, mut stop) = (self.shared.clone(), None);
+        let (mut response, shared, mut stop) = (self.post().await?, self.shared.clone(), None);
+        let writer = (shared.server.takes == Takes::Messages).then(|| chat::Writer::new(&self.job));
+        let mut reply = Reply::new(shared.matcher.clone(), writer.unwrap_or_default());
         loop {
             let patience =
                 self.handoff.as_ref().filter(|_| self.first.is_none()).and_then(Handoff::patience);
@@ -243,13 +325,11 @@ impl Running {
                 |_| Trouble::Broke(Refusal::Failed("its blocks did not come in time".into()));
             let chunk = chunk.map_err(late)?.map_err(|error| broke(&error))?;
             let read = reply.push(chunk.as_deref().unwrap_or(b"\n"), &*shared.server.dialect);
-            let mut tokens = std::mem::take(&mut reply.tokens);
-            for piece in reply.pieces.drain(..) {
-                tokens.extend(shared.matcher.iter().flat_map(|matcher| matcher.tokens(&piece)));
-            }
-            let ended = matches!(reply.reason.as_deref(), Some("stop" | "length"));
-            if stop.is_none() && (ended || !tokens.is_empty()) {
+            let (tokens, ended) = (std::mem::take(&mut reply.tokens), reply.has_ended());
+            if std::mem::take(&mut reply.is_moving) || ended || !tokens.is_empty() {
                 shared.progress.store(true, Ordering::Relaxed);
+            }
+            if stop.is_none() && (ended || !tokens.is_empty()) {
                 stop = self.pass_on(tokens, &mut reply).await?;
             }
             read.map_err(|error| self.trouble(error))?;
@@ -284,7 +364,10 @@ impl Running {
             self.send(StreamItem::Logprobs(logprobs)).await;
         }
         if length > 0 {
-            self.measure_gap(length as u32);
+            self.measure_gap((length as u32).div_ceil(self.shared.scale()));
+            if let Some((connector, loan)) = self.shared.connector.as_ref().zip(self.loan) {
+                connector.answered(loan, &tokens);
+            }
             self.send(StreamItem::Tokens(tokens)).await;
             self.last = Some(Instant::now());
         }
@@ -296,19 +379,25 @@ impl Running {
         let connector = self.shared.connector.as_ref().zip(self.loan);
         let told =
             connector.and_then(|(connector, loan)| connector.sources(loan)).or_else(|| {
-                let gpu = reply.cached_tokens?.min(self.prompt_tokens);
-                Some(self.with_cached(gpu))
+                let all = self.with_cached(reply.cached_tokens?, reply.prompt_tokens);
+                let dram = reply.offloaded_tokens[0].min(all.gpu);
+                let nvme = reply.offloaded_tokens[1].min(all.gpu - dram);
+                Some(PromptSources { gpu: all.gpu - dram - nvme, dram, nvme, ..all })
             })?;
         let peer = self.prompt_tokens.saturating_sub(told.gpu + 1);
         Some(if self.has_read {
-            PromptSources { peer, computed: 1, ..self.with_cached(told.gpu) }
+            PromptSources { peer, computed: 1, ..self.with_cached(told.gpu, None) }
         } else {
             told
         })
     }
 
-    fn with_cached(&self, gpu: u32) -> PromptSources {
-        PromptSources { gpu, computed: self.prompt_tokens - gpu, ..PromptSources::default() }
+    /// A server that renders messages has `counted` the prompt itself, or else that is estimated.
+    fn with_cached(&self, cached: u32, counted: Option<u32>) -> PromptSources {
+        let counted = counted.filter(|_| self.shared.server.takes == Takes::Messages);
+        let total = counted.unwrap_or(self.prompt_tokens.div_ceil(self.shared.scale()));
+        let gpu = cached.min(total);
+        PromptSources { gpu, computed: total - gpu, ..PromptSources::default() }
     }
 
     async fn start(&mut self, reply: &Reply) {
@@ -317,6 +406,10 @@ impl Running {
         }
         self.count(u32::saturating_sub);
         self.first = Some(Instant::now());
+        lock(&self.shared.state).answering += 1;
+        if let Some((connector, loan)) = self.shared.connector.as_ref().zip(self.loan) {
+            connector.started(loan, reply.cached_tokens.unwrap_or(0), reply.offloaded_tokens[1]);
+        }
         if let Some(handoff) = self.handoff.as_ref().filter(|it| it.reads()) {
             let counts = &mut lock(&self.shared.state).handoffs;
             self.has_read = handoff.has_read();
@@ -326,7 +419,9 @@ impl Running {
         lock(&self.shared.cache).started(&mut self.placement, &self.kv);
         let started = Started {
             serving_node: self.job.serving_node,
-            prompt: self.sources(reply).unwrap_or(self.with_cached(self.placement.cached)),
+            prompt: self
+                .sources(reply)
+                .unwrap_or(self.with_cached(self.placement.cached, reply.prompt_tokens)),
             queued: Span((self.sent - self.job.arrived).as_nanos() as u64),
         };
         self.send(StreamItem::Started(started)).await;
@@ -334,13 +429,21 @@ impl Running {
 
     async fn finish(&mut self, reply: &Reply, stop: Option<Token>) -> Result<Finish, Trouble> {
         let limits = &self.job.limits;
-        let clipped = self.max_tokens() < limits.max_tokens;
+        let Server { quirks, takes, .. } = &self.shared.server;
+        let can_go_on = self.tokens > 0 && *takes != Takes::Messages;
+        let clipped = can_go_on && self.max_tokens() < limits.max_tokens;
+        let can_go_on = can_go_on && self.job.constraint.is_none();
         let reason = match (stop, reply.reason.as_deref()) {
             (Some(stop), _) => FinishReason::Stop(stop),
-            (_, None | Some("abort" | "error" | "cancelled")) => {
-                return Err(Trouble::Broke(Refusal::Gone));
+            (_, None) if quirks.cuts_repeats && can_go_on => FinishReason::ContextFull,
+            (_, None) if quirks.cuts_repeats => FinishReason::Length,
+            (_, None) if self.tokens == 0 => {
+                let why = "its server answered without tokens or a finish reason; check that \
+                           --engine-url leads to it";
+                return Err(Trouble::Broke(Refusal::Failed(why.into())));
             }
-            (_, Some("length")) if clipped && self.tokens > 0 => FinishReason::ContextFull,
+            _ if !reply.has_ended() => return Err(Trouble::Broke(Refusal::Gone)),
+            (_, Some("length")) if clipped => FinishReason::ContextFull,
             (_, Some("length")) => FinishReason::Length,
             _ => FinishReason::Stop(limits.stop_tokens.first().copied().unwrap_or(Token(0))),
         };
@@ -352,10 +455,12 @@ impl Running {
             self.send(StreamItem::Held(nixl::held(params))).await;
         }
         let told = self.sources(reply);
-        let prompt = told.unwrap_or(self.with_cached(self.placement.cached));
-        self.measure(told.map_or(self.uncached, |told| told.computed));
-        lock(&self.shared.cache).finished(self.prompt_tokens - prompt.gpu, self.sent);
-        let seen = self.tokens + u32::from(matches!(reason, FinishReason::Stop(_)));
+        let prompt = told.unwrap_or(self.with_cached(self.placement.cached, reply.prompt_tokens));
+        let exact = told.filter(|_| self.shared.scale() == 1);
+        self.measure(exact.map_or(self.uncached, |told| told.computed));
+        lock(&self.shared.cache).finished(prompt.total() - prompt.gpu, self.sent);
+        self.has_stopped = matches!(reason, FinishReason::Stop(_));
+        let seen = self.tokens.div_ceil(self.shared.scale()) + u32::from(self.has_stopped);
         Ok(Finish { reason, prompt, output_tokens: reply.output_tokens.unwrap_or(seen) })
     }
 

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Ends an engine's process group and removes its folder ($1) when standard input closes, which it
-# does however the node ends. The first line of input is the group's id.
+# does however the node ends. The first line of input is the group's id; at each later one it
+# notes the group's shared memory.
 trap '' HUP INT TERM
 
 # Waits at most so many tenths of a second for the group to end.
@@ -12,16 +13,27 @@ wait_for_group() {
     done
 }
 
+members() { grep -lE "^NSpgid:.$group([^0-9]|$)" /proc/[0-9]*/status | cut -d / -f 3; }
+
+# SGLang never removes these files, and their names are random.
+note_shared_memory() {
+    members | while read -r pid; do
+        grep -oE '/dev/shm/sglang_loads_[[:alnum:]_-]+\.shm$' "/proc/$pid/maps"
+    done >>"$1/shared"
+}
+
 if read -r group; then
-    read -r _
+    while read -r _; do note_shared_memory "$1"; done
+    note_shared_memory "$1"
     kill -s TERM -- "-$group"
     kill -s CONT -- "-$group"
     wait_for_group 30
     # Python's resource tracker removes the others' shared memory once they are gone.
-    grep -lE "^NSpgid:.$group([^0-9]|$)" /proc/[0-9]*/status | cut -d / -f 3 | while read -r pid; do
+    members | while read -r pid; do
         grep -q resource_tracker "/proc/$pid/cmdline" || kill -s KILL "$pid"
     done
     wait_for_group 50
     kill -s KILL -- "-$group"
+    xargs -r rm -f -- <"$1/shared"
 fi
 rm -rf -- "$1"

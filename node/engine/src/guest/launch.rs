@@ -4,7 +4,7 @@ use super::connector::{self, Listener};
 use super::dialect::{Setup, sglang, vllm};
 use super::events::Feed;
 use super::process::{self, Process};
-use super::server::{Endpoint, Server, ServerError};
+use super::server::{Endpoint, Server, ServerError, template_file};
 use super::{lock, random};
 use protocol::block::{CacheRule, StorageNamespace};
 use protocol::event::INDEX_GRANULE;
@@ -21,6 +21,8 @@ use tokio::process::Command;
 /// Between two looks at an engine that loads, and between two lines about that.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const PROGRESS_EVERY: Duration = Duration::from_secs(15);
+/// Between two notes of its shared memory, in case it fails.
+const NOTE_EVERY: Duration = Duration::from_secs(2);
 /// An engine that loads is given up when its log is silent for so long. Downloads are silent.
 const LOADING_SILENCE_MAX: Duration = Duration::from_secs(3600);
 /// Longest wait for the connector of a child, and of a server that may have none.
@@ -34,23 +36,46 @@ const RETRIES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 const BLAME: [(&str, &[&str]); 3] = [
     (NIXL, &["nixl", "ucx"]),
     (
-        vllm::CONNECTOR_FLAG,
-        &["connector", "dynamo_node/vllm", "dynamo_node.vllm", "named 'dynamo_node'"],
+        CONNECTOR,
+        &[
+            "connector",
+            "dynamo_node/vllm",
+            "dynamo_node.vllm",
+            "dynamo_node/sglang",
+            "named 'dynamo_node'",
+            "hicache",
+            "hierarchical",
+            "host memory",
+            "page_size",
+            "page size",
+        ],
     ),
     (vllm::GUARD_FLAG, &["middleware", "dynamo_node"]),
 ];
 
 /// The variable that turns the CUDA copier off. It counts among the node's flags.
 const COPIER: &str = "DYNAMO_COPIER";
-/// So does NixlConnector.
+/// So do the connector's flags together, and NixlConnector.
+const CONNECTOR: &str = "the connector";
 const NIXL: &str = "NixlConnector";
+
+const HYBRID: &str = "with SGLang that is not supported for sliding windows or recurrent state; use \
+    vLLM, or set engine.server.connector = false";
 
 /// Flags that the node must decide.
 const RESERVED: [&str; 5] = ["--host", "--port", "--uds", "--api-key", "--served-model-name"];
-/// With these, vLLM cannot publish KV events on a Unix socket.
-const DATA_PARALLEL: [&str; 4] = ["--data-parallel-size", "-dp", "--dp-size", "--dp"];
+/// With these, the ranks' KV events go to a run of ports instead of a Unix socket.
+const DATA_PARALLEL: [&str; 6] = [
+    "--data-parallel-size",
+    "-dp",
+    "--dp-size",
+    "--dp",
+    "--attn-dp-size",
+    "--attention-data-parallel-size",
+];
 /// Unless they are set: every listener on loopback, no reports to the engine's makers, a prompt log.
-const ENVIRONMENT: [(&str, &str); 4] = [
+const ENVIRONMENT: [(&str, &str); 5] = [
+    ("SGLANG_HOST_IP", "127.0.0.1"),
     ("VLLM_HOST_IP", "127.0.0.1"),
     ("GLOO_SOCKET_IFNAME", "lo"),
     ("VLLM_NO_USAGE_STATS", "1"),
@@ -87,7 +112,9 @@ pub struct Settings {
     pub kind: GuestKind,
     /// Where it runs.
     pub place: Place,
-    /// Whether vLLM's blocks are to be shared.
+    /// The context that the operator has set, or 0.
+    pub context: u32,
+    /// Whether the blocks of vLLM or SGLang are to be shared.
     pub connector: bool,
     /// Where vLLM's NixlConnector listens, if it is to be used.
     pub nixl: Option<SocketAddr>,
@@ -143,6 +170,12 @@ pub struct Opened {
 }
 
 impl Opened {
+    /// From now on the server gets messages instead of rendered prompts, for this reason.
+    pub fn pass_messages(&mut self, why: &str) {
+        self.server.pass_messages(why);
+        self.listener = None;
+    }
+
     /// The form of its blocks, as its connector tells it.
     pub fn shared_storage(&self) -> Option<StorageNamespace> {
         self.listener.as_ref().map(Listener::storage)
@@ -158,6 +191,8 @@ impl Opened {
             parts: Vec::new(),
             groups: vec![CacheRule::Full],
         }
+        // A prefix then counts only up to a place from which the engine is known to go on.
+        .with_checkpoints((self.server.quirks.hides_groups && !self.server.feeds.is_empty()).into())
     }
 }
 
@@ -173,6 +208,11 @@ pub struct Launcher {
 
 fn has_flag(args: &[String], flag: &str) -> bool {
     args.iter().any(|arg| arg.split('=').next().unwrap_or_default().replace('_', "-") == flag)
+}
+
+fn value_of<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
+    let at = args.iter().rposition(|arg| has_flag(std::slice::from_ref(arg), flag))?;
+    args[at].split_once('=').map(|(_, value)| value).or(args.get(at + 1).map(String::as_str))
 }
 
 fn free_port(wanted: u16) -> Result<u16, ServerError> {
@@ -248,13 +288,13 @@ impl Launcher {
         self.stop().await;
         let failure = lock(&self.process).as_ref().and_then(|last| last.connector_failure());
         let culprit = |why: &str| {
-            if why.contains("by the CUDA copier") { COPIER } else { vllm::CONNECTOR_FLAG }
+            if why.contains("by the CUDA copier") { COPIER } else { CONNECTOR }
         };
         lock(&self.failed).extend(failure.map(|why| (culprit(&why), why)));
         let blamed = lock(&self.failed).clone();
         let opened = match &self.settings.place {
             Place::Attached { endpoint, model, or_only, events, socket } => {
-                let mut server = endpoint.examine(self.settings.kind, model, *or_only).await?;
+                let mut server = endpoint.examine(&self.settings, model, *or_only).await?;
                 if let Some((events, replay)) = events {
                     server.feeds =
                         Feed::new(endpoint, 0, events, replay.as_deref()).into_iter().collect();
@@ -320,14 +360,21 @@ impl Launcher {
         let socket = folder.path().join("connector");
         let (unknown, failed) = (lock(&self.unknown).clone(), lock(&self.failed).clone());
         let nixl = self.settings.nixl.filter(|_| !failed.contains_key(NIXL));
+        let has_hicache = sglang::HICACHE_FLAGS.iter().any(|flag| has_flag(&launch.args, flag));
+        let connects = connector && !has_hicache && !failed.contains_key(CONNECTOR);
+        // SGLang has no variable for its key, and other users can read a command line.
+        let key = Arc::new(zeroize::Zeroizing::new(format!("{:032x}", random())));
+        let key_file = folder.path().join("key.yaml");
+        std::fs::write(&key_file, format!("api-key: \"{}\"\n", **key)).map_err(unwritable)?;
         let setup = Setup {
+            key_file: &key_file,
             nixl: nixl.is_some(),
             model: &launch.model,
             revision: launch.revision.as_deref(),
             name: &launch.name,
             port,
             events: [&events, &replay],
-            connector: connector.then_some(&socket),
+            connector: connects.then_some(&socket),
         };
         let (words, mut flags) = if kind == GuestKind::Vllm {
             vllm::command_line(&setup)
@@ -346,7 +393,6 @@ impl Launcher {
         for (flag, value) in &flags {
             command.arg(flag).args(value);
         }
-        let key = Arc::new(zeroize::Zeroizing::new(format!("{:032x}", random())));
         command
             .args(&launch.args)
             .envs(ENVIRONMENT.into_iter().filter(|(name, _)| std::env::var_os(name).is_none()));
@@ -362,7 +408,7 @@ impl Launcher {
             "PYTHONPATH",
             crate::python::install(folder.path(), inherited).map_err(unwritable)?,
         );
-        let process = Process::start(engine, command, &folder.keep()).await.map_err(|error| {
+        let process = Process::start(engine, command, &folder.keep(), key.clone()).await.map_err(|error| {
             let help = "install the engine and put it on PATH, or name an executable file in engine.server.command";
             ServerError::new(format_args!("cannot run {program}: {error}"), help)
         })?;
@@ -374,8 +420,21 @@ impl Launcher {
         let endpoint = Endpoint { http: launch.http.clone(), url, key: Some(key) };
         let ready = async {
             self.loaded(&endpoint, &process).await?;
-            let mut server = endpoint.examine(kind, &launch.name, false).await?;
+            let mut server = endpoint.examine(&self.settings, &launch.name, false).await?;
             (server.pid, server.nixl) = (Some(process.pid), nixl.is_some());
+            if let Some(file) = value_of(&launch.args, "--chat-template") {
+                server.template = template_file(file).or(server.template.take());
+            }
+            if connector && has_hicache {
+                server.lacks(connector::unshared(
+                    "HiCache has flags of yours; leave them out, or set engine.server.connector = false",
+                ));
+            }
+            if kind == GuestKind::Sglang && has_flag(&launch.args, "--config") {
+                server.lacks(
+                    "SGLang needs no key, because --config is yours; move its settings to flags",
+                );
+            }
             if server.feeds.is_empty()
                 && flags.iter().any(|(flag, _)| *flag == "--kv-events-config")
             {
@@ -389,7 +448,7 @@ impl Launcher {
             }
             for (flag, why) in &failed {
                 server.lacks(match *flag {
-                    vllm::CONNECTOR_FLAG => connector::unshared(&format!(
+                    CONNECTOR => connector::unshared(&format!(
                         "it runs without the connector, because {why}; remove the cause, and restart the node"
                     )),
                     NIXL => format!(
@@ -402,7 +461,7 @@ impl Launcher {
                     ),
                 });
             }
-            let socket = (!failed.contains_key(vllm::CONNECTOR_FLAG)).then_some(socket.as_path());
+            let socket = connects.then_some(socket.as_path());
             self.finish(server, Some(process.clone()), socket).await
         };
         tokio::select! {
@@ -411,7 +470,11 @@ impl Launcher {
                 let said = process.unknown_flags();
                 let ours = flags.iter().map(|(flag, _)| *flag).filter(|flag| has_flag(&said, flag));
                 lock(&self.unknown).extend(ours);
-                let passed = |flag: &str| flag == NIXL && nixl.is_some() || flags.iter().any(|(ours, _)| *ours == flag);
+                let passed = |flag: &str| match flag {
+                    NIXL => nixl.is_some(),
+                    CONNECTOR => connects,
+                    _ => flags.iter().any(|(ours, _)| *ours == flag),
+                };
                 let blamed = BLAME.iter().find(|(flag, words)| passed(flag) && process.blames(words));
                 if process.is_testing_cuda() {
                     let why = format!("{} in the copier's self-test", error.message);
@@ -428,7 +491,7 @@ impl Launcher {
 
     /// Waits until a child has loaded its model.
     async fn loaded(&self, endpoint: &Endpoint, process: &Process) -> Result<(), ServerError> {
-        let (began, mut told) = (Instant::now(), Instant::now());
+        let [began, mut told, mut noted] = [Instant::now(); 3];
         while endpoint.ask(endpoint.get("/health")).await.is_err() {
             if process.silence() > LOADING_SILENCE_MAX {
                 let help = "run the engine by hand to see why, or download the model first";
@@ -442,8 +505,13 @@ impl Launcher {
                 );
                 told = Instant::now();
             }
+            if noted.elapsed() > NOTE_EVERY {
+                process.note_shared_memory().await;
+                noted = Instant::now();
+            }
             tokio::time::sleep(LOOK_EVERY).await;
         }
+        process.note_shared_memory().await;
         Ok(())
     }
 
@@ -455,21 +523,28 @@ impl Launcher {
         socket: Option<&Path>,
     ) -> Result<Opened, ServerError> {
         let Settings { kind, connector, stall, .. } = self.settings;
-        server.probe(stall).await?;
-        let flag = if kind == GuestKind::Vllm { vllm::EVENTS_FLAG } else { sglang::EVENTS_FLAG };
+        // On the others it would displace a prompt from one of their few slots.
+        if server.quirks.takes_salts {
+            server.probe(stall).await?;
+        }
+        let (flag, connector_flags): (_, fn(&Path) -> String) = match kind {
+            GuestKind::Vllm => (vllm::EVENTS_FLAG, vllm::connector_flags),
+            _ => (sglang::EVENTS_FLAG, sglang::connector_flags),
+        };
         if kind != GuestKind::OpenAi && server.feeds.is_empty() {
             server.lacks(format!(
                 "the engine names no KV events that this machine can reach, so its cache is estimated \
                  from the prompts sent to it; start it with {flag}, or set engine.server.events"
             ));
-        } else if !server.feeds.iter().all(Feed::has_replay) {
+        } else if server.feeds.iter().any(Feed::lacks_replay) {
             server.lacks("a lost KV event will cost the engine's whole cache; add a replay_endpoint to its --kv-events-config");
         }
         let mut listener = None;
-        if let Some(socket) = socket.filter(|_| kind == GuestKind::Vllm && connector) {
+        if let Some(socket) = socket.filter(|_| kind != GuestKind::OpenAi && connector) {
             let within = CONNECTOR_WITHIN[usize::from(process.is_none())];
             let waited = match server.endpoint.is_local() {
-                true => Listener::wait(socket, within).await,
+                _ if server.quirks.hides_groups => Err(HYBRID.into()),
+                true => Listener::wait(socket, within, &connector_flags(socket)).await,
                 false => Err("it runs on another machine; start a node there".into()),
             };
             listener = waited.map_err(|why| server.lacks(connector::unshared(&why))).ok();

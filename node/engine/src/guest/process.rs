@@ -81,6 +81,8 @@ fn level(line: &str) -> Option<Level> {
     })
 }
 
+type Key = Arc<zeroize::Zeroizing<String>>;
+
 struct Log {
     /// The first lines of the last burst of errors, and when its last came.
     errors: Vec<String>,
@@ -111,11 +113,12 @@ impl Log {
     }
 }
 
-async fn relay(engine: EngineId, output: pipe::Receiver, log: Arc<Mutex<Log>>) {
+/// Engines log their settings, and with them the `key`.
+async fn relay(engine: EngineId, output: pipe::Receiver, log: Arc<Mutex<Log>>, key: Key) {
     let (mut output, mut bytes) = (BufReader::new(output), Vec::new());
     while let Ok(1..) = (&mut output).take(LINE_MAX).read_until(b'\n', &mut bytes).await {
         // Of a progress bar only the last state counts.
-        let text = String::from_utf8_lossy(&bytes);
+        let text = String::from_utf8_lossy(&bytes).replace(key.as_str(), "[key]");
         let line = text.trim_end().rsplit('\r').next().unwrap_or_default();
         let line: String = line.chars().filter(|c| !c.is_control()).collect();
         bytes.clear();
@@ -158,6 +161,7 @@ impl Process {
         engine: EngineId,
         mut command: Command,
         folder: &Path,
+        key: Key,
     ) -> io::Result<Self> {
         let (mut keeper, script) = (Command::new("/bin/sh"), folder.join("keeper.sh"));
         std::fs::write(&script, include_str!("keeper.sh"))?;
@@ -178,7 +182,7 @@ impl Process {
         let (errors, erred, lines) = (Vec::new(), Instant::now(), VecDeque::new());
         let log = Arc::new(Mutex::new(Log { errors, erred, lines, written: erred, cuda_tests: 0 }));
         let output = pipe::Receiver::from_owned_fd(output.into())?;
-        let relay = tokio::spawn(relay(engine, output, log.clone()));
+        let relay = tokio::spawn(relay(engine, output, log.clone(), key));
         let (exited, exit) = watch::channel(None);
         tokio::spawn(async move {
             let status = child.wait().await.unwrap_or_default();
@@ -187,6 +191,13 @@ impl Process {
             exited.send_replace(Some(status));
         });
         Ok(Self { pid, program, log, exit, keeper: keeper.into() })
+    }
+
+    /// Has the keeper note its shared memory, which cannot be found once it has died.
+    pub(super) async fn note_shared_memory(&self) {
+        if let Some(input) = &mut self.keeper.lock().await.stdin {
+            let _ = input.write_all(b"\n").await;
+        }
     }
 
     /// How long its log has been silent.
@@ -230,7 +241,8 @@ impl Process {
         let status = self.exit.clone().wait_for(Option::is_some).await.ok().and_then(|it| *it);
         let (status, log) = (status.unwrap_or_default(), lock(&self.log));
         let ended = format!("{} ended ({status})", self.program);
-        if status.signal() == Some(9) {
+        // SGLang also kills itself when one of its processes has failed.
+        if status.signal() == Some(9) && log.cause().is_none() {
             return ServerError::new(format!("{ended}, perhaps for lack of memory"), MEMORY);
         }
         let known = REMEDIES.iter().find_map(|(words, remedy)| {

@@ -1,16 +1,23 @@
 //! Finding out what a server is and what it serves.
 
-use super::dialect::{self, Dialect};
+use super::dialect::openai::OpenAi;
+use super::dialect::{self, Dialect, Takes};
 use super::events::Feed;
-use super::{GuestKind, reply};
+use super::{GuestKind, Settings, reply};
+use model::{Matcher, ModelText, Tokenizer};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
 /// Longest wait for the answer to a question about the server.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Longest wait for a server that loads a model on demand.
+pub(super) const LOAD_WITHIN: Duration = Duration::from_secs(600);
+const MODELS: &str = "/v1/models";
+/// Where that list may have a model's context.
+const CONTEXT_FIELDS: [&str; 3] = ["max_model_len", "context_length", "context_window"];
 /// Most bytes that are read of an answer that is not streamed.
 const ANSWER_MAX: usize = 8 << 20;
 
@@ -22,11 +29,13 @@ pub struct ServerError {
     pub message: String,
     /// The remedy.
     pub help: &'static str,
+    /// The HTTP status of its answer; 0 without one.
+    pub(super) status: u16,
 }
 
 impl ServerError {
     pub(super) fn new(message: impl std::fmt::Display, help: &'static str) -> Self {
-        Self { message: message.to_string(), help }
+        Self { message: message.to_string(), help, status: 0 }
     }
 }
 
@@ -41,11 +50,73 @@ pub struct Endpoint {
     pub key: Option<Arc<Zeroizing<String>>>,
 }
 
+/// What sets a server apart, beside the form of its requests.
+#[derive(Default)]
+pub(super) struct Quirks {
+    /// It keeps the caches of different salts apart.
+    pub(super) takes_salts: bool,
+    /// Its text lacks the model's control tokens.
+    pub(super) drops_control_tokens: bool,
+    /// It has a chat template that the node cannot read.
+    pub(super) has_own_template: bool,
+    /// The model has sliding windows or a recurrent state, and the KV events do not tell of them.
+    pub(super) hides_groups: bool,
+    /// Its slots may share one context, and it does not tell.
+    pub(super) may_share_slots: bool,
+    /// It ends a stream without a word when a token has come about 30 times in a row.
+    pub(super) cuts_repeats: bool,
+    /// It answers 400 for its own faults too.
+    pub(super) blames_clients: bool,
+}
+
+/// A route that answers quickly while the server is well. It may also show that the model has been replaced.
+pub(super) struct Watch {
+    pub(super) path: String,
+    facts: fn(&Value, &str) -> Value,
+    first: Value,
+}
+
+impl Watch {
+    /// `facts` takes what must stay as it is from an answer, given the model's name.
+    pub(super) fn new(
+        path: String,
+        facts: fn(&Value, &str) -> Value,
+        answer: &Value,
+        model: &str,
+    ) -> Self {
+        Self { path, facts, first: facts(answer, model) }
+    }
+
+    /// One that has only a status.
+    pub(super) fn status(path: &str) -> Self {
+        Self::new(path.into(), |_, _| Value::Null, &Value::Null, "")
+    }
+
+    pub(super) fn has_changed(&self, answer: &str, model: &str) -> bool {
+        serde_json::from_str(answer).is_ok_and(|it| (self.facts)(&it, model) != self.first)
+    }
+}
+
+fn listed(list: &Value, model: &str) -> Value {
+    let entry = list["data"].as_array().into_iter().flatten().find(|it| it["id"] == model);
+    json!(entry.map(|entry| [&entry["root"], &entry["max_model_len"]]))
+}
+
+/// The chat template in a file that an engine's flag names.
+pub(super) fn template_file(path: &str) -> Option<String> {
+    let is_small = |file: std::fs::Metadata| file.is_file() && file.len() <= ANSWER_MAX as u64;
+    let is_jinja = !path.ends_with(".json") && std::fs::metadata(path).is_ok_and(is_small);
+    is_jinja.then(|| std::fs::read_to_string(path).ok()).flatten().filter(|it| it.contains("{%"))
+}
+
 /// A server and one of its models. Numbers are 0 where it does not tell them.
 pub struct Server {
     pub(super) endpoint: Endpoint,
     pub(super) kind: GuestKind,
     pub(super) dialect: Box<dyn Dialect>,
+    pub(super) takes: Takes,
+    pub(super) quirks: Quirks,
+    pub(super) watch: Watch,
     /// Its process and process group, if the node started it.
     pub(super) pid: Option<u32>,
     pub(super) version: Option<String>,
@@ -53,6 +124,8 @@ pub struct Server {
     pub(super) feeds: Vec<Feed>,
     /// Tokens of one of its blocks.
     pub(super) block_tokens: u32,
+    /// Tokens that a cache of its own in host memory holds.
+    pub(super) host_tokens: u32,
     /// It has NixlConnector.
     pub(super) nixl: bool,
     /// What it cannot do as it was started, each with its remedy.
@@ -63,6 +136,8 @@ pub struct Server {
     pub model: String,
     /// Paths or names on the hub where the model's files may be, likeliest first.
     pub sources: Vec<String>,
+    /// The chat template that it uses, if it tells that.
+    pub template: Option<String>,
     /// Longest prompt plus answer, in tokens.
     pub context: u32,
     /// Requests that it runs at once.
@@ -82,12 +157,14 @@ pub(super) fn cause(error: &reqwest::Error) -> String {
 }
 
 /// The beginning of a response's body.
-pub(super) async fn text(mut response: Response) -> String {
+pub(super) async fn text(mut response: Response) -> reqwest::Result<String> {
     let mut bytes = Vec::new();
-    while let (true, Ok(Some(chunk))) = (bytes.len() < ANSWER_MAX, response.chunk().await) {
+    while bytes.len() < ANSWER_MAX
+        && let Some(chunk) = response.chunk().await?
+    {
         bytes.extend_from_slice(&chunk);
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 impl Endpoint {
@@ -110,32 +187,34 @@ impl Endpoint {
     }
 
     pub(super) fn error(&self, what: impl std::fmt::Display, help: &'static str) -> ServerError {
-        ServerError { message: format!("the engine at {} {what}", self.url), help }
+        ServerError::new(format_args!("the engine at {} {what}", self.url), help)
     }
 
     pub(super) async fn ask(&self, request: RequestBuilder) -> Result<String, ServerError> {
-        let response = request.send().await.map_err(|error| {
+        let broke = |error: reqwest::Error| {
+            if error.is_timeout() && !error.is_connect() {
+                let help = "it is busy or hangs: see its log, and try again";
+                return self.error("does not answer in time", help);
+            }
             let help =
                 "start the server first, and check the scheme, host and port of --engine-url";
             self.error(format_args!("cannot be reached: {}", cause(&error)), help)
-        })?;
+        };
+        let response = request.send().await.map_err(broke)?;
         let (status, path) = (response.status(), response.url().path().to_owned());
-        let text = text(response).await;
+        let text = text(response).await.map_err(broke)?;
         let help = match status {
             _ if status.is_success() => return Ok(text),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                 "engine.server.key_file must name a file with a key that the server accepts"
             }
+            StatusCode::TOO_MANY_REQUESTS => "it is busy; try again",
             _ if status.is_server_error() => "wait until the server is ready, or see its log",
             _ => "give --engine-url the address of an OpenAI-compatible server",
         };
-        Err(self.error(
-            format_args!(
-                "answers {status} at {path}: {}",
-                reply::message(&self.without_key(&text))
-            ),
-            help,
-        ))
+        let message = reply::message(&self.without_key(&text));
+        let error = self.error(format_args!("answers {status} at {path}: {message}"), help);
+        Err(ServerError { status: status.as_u16(), ..error })
     }
 
     /// `Null` for what is not JSON.
@@ -146,11 +225,11 @@ impl Endpoint {
     /// Examines the model called `wanted`. With `or_only`, a server's only model does as well.
     pub(super) async fn examine(
         &self,
-        kind: GuestKind,
+        &Settings { kind, stall, context, .. }: &Settings,
         wanted: &str,
         or_only: bool,
     ) -> Result<Server, ServerError> {
-        let list = self.json(self.get("/v1/models")).await?;
+        let list = self.json(self.get(MODELS)).await?;
         let models = list["data"].as_array().map_or(&[][..], Vec::as_slice);
         let id = |model: &Value| model["id"].as_str().unwrap_or_default().to_owned();
         let named = |model: &&Value| [wanted, &format!("{wanted}:latest")].contains(&&*id(model));
@@ -174,7 +253,13 @@ impl Endpoint {
         let mut server = Server {
             endpoint: self.clone(),
             kind,
-            dialect: Box::new(dialect::OpenAi::Plain),
+            dialect: Box::new(OpenAi::default()),
+            takes: Takes::Text,
+            quirks: Quirks::default(),
+            // SGLang's `/health` generates a token, and so waits behind a long prefill.
+            watch: Watch::new(MODELS.into(), listed, &list, &id(model)),
+            template: None,
+            host_tokens: 0,
             pid: None,
             version: None,
             feeds: Vec::new(),
@@ -184,7 +269,7 @@ impl Endpoint {
             adapters: adapters.map(|it| (id(it), root(it).unwrap_or_default())).collect(),
             model: id(model),
             sources: root(model).into_iter().chain([id(model)]).collect(),
-            context: number(&model["max_model_len"]),
+            context: CONTEXT_FIELDS.iter().map(|name| number(&model[name])).max().unwrap_or(0),
             max_batch: 0,
             kv_tokens: 0,
         };
@@ -192,8 +277,21 @@ impl Endpoint {
             (GuestKind::Vllm | GuestKind::OpenAi, "vllm") => {
                 dialect::vllm::examine(&mut server).await;
             }
-            (GuestKind::Sglang, "sglang") => dialect::sglang::examine(&mut server).await?,
-            (GuestKind::OpenAi, owner) => dialect::OpenAi::examine(&mut server, owner).await?,
+            (GuestKind::Sglang, "sglang") => dialect::sglang::examine(&mut server, stall).await?,
+            (GuestKind::OpenAi, "sglang")
+                if dialect::sglang::examine(&mut server, stall).await.is_ok() => {}
+            (GuestKind::OpenAi, owner) => {
+                // Only vLLM and SGLang take an adapter's name.
+                server.adapters.clear();
+                match owner {
+                    "llamacpp" => dialect::llama_cpp::examine(&mut server).await?,
+                    "tensorrt_llm" => dialect::trtllm::examine(&mut server, stall).await?,
+                    _ if dialect::ollama::is_ollama(&server).await => {
+                        dialect::ollama::examine(&mut server, context).await?;
+                    }
+                    _ => server.quirks.drops_control_tokens = true,
+                }
+            }
             (_, owner) => {
                 let what = format_args!("is not {} (its model is owned by {owner:?})", kind.name());
                 return Err(
@@ -212,7 +310,8 @@ impl Endpoint {
 }
 
 impl Server {
-    pub(super) fn lacks(&mut self, what: impl Into<String>) {
+    /// Notes for `status` what it cannot do, with the remedy.
+    pub fn lacks(&mut self, what: impl Into<String>) {
         self.lacking.push(what.into());
     }
 
@@ -221,13 +320,80 @@ impl Server {
         self.feeds.len().max(1) as u32
     }
 
-    /// Has it generate one token, if its dialect has a way to.
+    pub(super) fn speaks(&mut self, dialect: impl Dialect + 'static, takes: Takes) {
+        (self.dialect, self.takes) = (Box::new(dialect), takes);
+    }
+
+    /// False for an unknown version.
+    pub(super) fn is_at_least(&self, version: (u32, u32)) -> bool {
+        let mut numbers = self.version.iter().flat_map(|it| it.split('.')).map(str::parse::<u32>);
+        matches!((numbers.next(), numbers.next()), (Some(Ok(a)), Some(Ok(b))) if (a, b) >= version)
+    }
+
+    /// What the node has built on. If it differs after a restart, the model must be read anew.
+    pub fn facts(&self) -> Value {
+        let changed = |path| std::fs::metadata(path).and_then(|file| file.modified()).ok();
+        let files: Vec<_> = self.sources.iter().map(changed).collect();
+        let Self { model, sources, template, context, max_batch, adapters, watch, quirks, .. } =
+            self;
+        let kind = json!([self.takes, quirks.drops_control_tokens, quirks.hides_groups]);
+        json!([model, sources, files, template, context, max_batch, adapters, watch.first, kind])
+    }
+
+    /// Why the node cannot render prompts for it with this model's files, if it cannot. `needs_control_tokens`
+    /// says that the model's reasoning or calls are marked with them.
+    pub async fn obstacle(
+        &self,
+        model: &ModelText,
+        needs_control_tokens: bool,
+    ) -> Option<&'static str> {
+        let Quirks { drops_control_tokens, has_own_template, may_share_slots, .. } = self.quirks;
+        Some(if has_own_template && model.template().source().is_none() {
+            "only the server has the model's chat template"
+        } else if drops_control_tokens && needs_control_tokens {
+            "the server's text lacks the control tokens that mark this model's reasoning or calls"
+        } else if self.takes == Takes::Text && Matcher::new(model.tokenizer()).is_none() {
+            "the model's tokenizer is neither byte-level nor has byte fallback"
+        } else if may_share_slots && !self.has_vocabulary(model.tokenizer()).await {
+            "the server's tokenizer is not that of the model's files"
+        } else {
+            return None;
+        })
+    }
+
+    /// Asks llama.cpp, whose file may have been converted from other ones.
+    async fn has_vocabulary(&self, tokenizer: &Tokenizer) -> bool {
+        const SAMPLE: &str = "The quick brown fox returns 1234 values, and internationalization.";
+        let body = json!({"model": self.model, "tokens": tokenizer.encode(SAMPLE, false)});
+        let request = self.endpoint.request(Method::POST, "/detokenize").timeout(LOAD_WITHIN);
+        let answer = self.endpoint.json(request.json(&body)).await.unwrap_or_default();
+        answer["content"].as_str().map(str::trim) == Some(SAMPLE)
+    }
+
+    /// From now on it gets messages instead of rendered prompts.
+    pub(super) fn pass_messages(&mut self, why: &str) {
+        self.dialect = self.dialect.for_messages();
+        // What an interface for token ids lacks no longer matters.
+        self.lacking.retain(|_| self.takes != Takes::Tokens);
+        (self.takes, self.nixl, self.quirks.takes_salts) = (Takes::Messages, false, false);
+        self.feeds.clear();
+        self.adapters.clear();
+        self.lacks(format!(
+            "the server renders messages itself, because {why}. Lost are: exact token counts before an \
+             answer, streams that go on elsewhere, answers that the client begins, log probabilities, \
+             priorities within the server, and shared or separate caches"
+        ));
+    }
+
+    /// Has it generate one token.
     pub(super) async fn probe(&self, within: Duration) -> Result<(), ServerError> {
-        let Some((path, body)) = self.dialect.probe(&self.model) else { return Ok(()) };
+        let (path, body) = self.dialect.probe(&self.model);
         let request = self.endpoint.request(Method::POST, path).json(&body).timeout(within);
         let help = "see the engine's log, and restart it if it hangs";
-        let error = |error: ServerError| {
-            ServerError::new(format_args!("a test request failed: {}", error.message), help)
+        let error = |error: ServerError| ServerError {
+            message: format!("a test request failed: {}", error.message),
+            help,
+            ..error
         };
         self.endpoint.ask(request).await.map(drop).map_err(error)
     }

@@ -105,6 +105,7 @@ fn a_script_comes_in_its_chunks() {
             | StreamItem::Resumed(_)
             | StreamItem::Logprobs(_)
             | StreamItem::Held(_)
+            | StreamItem::NoPins
             | StreamItem::PinsEnd(_) => {}
             StreamItem::Tokens(tokens) => chunks.push(BUILTIN.tokenizer().decode(&tokens)),
             StreamItem::Finished(finish) => break finish,

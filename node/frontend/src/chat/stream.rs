@@ -6,6 +6,7 @@ use crate::logprobs;
 use crate::sse::{Writer, event};
 use crate::stream::{Ending, Piece, Usage};
 use serde_json::{Value, json};
+use std::fmt::{Display, Write};
 
 /// Writes chunks.
 pub(crate) struct ChatWriter {
@@ -30,39 +31,47 @@ impl ChatWriter {
 
     fn chunk(
         &mut self,
-        delta: &Value,
+        delta: impl Display,
         finish: Option<&str>,
         nvext: Option<&Value>,
         out: &mut String,
     ) {
-        let finish = finish.map_or(Value::Null, Value::from);
-        let logprobs = self.logprobs.take();
-        let choice = format!(
+        let (finish, logprobs) = (finish.map_or(Value::Null, Value::from), self.logprobs.take());
+        let choice = format_args!(
             r#"[{{"index":0,"delta":{delta},"logprobs":{logprobs},"finish_reason":{finish}}}]"#
         );
-        let usage = self.include_usage.then_some(&Value::Null);
-        self.write(&choice, usage, nvext, out);
+        self.write(choice, self.include_usage.then_some(&Value::Null), nvext, out);
     }
 
-    fn write(&self, choices: &str, usage: Option<&Value>, nvext: Option<&Value>, out: &mut String) {
-        out.push_str(&self.head);
-        out.push_str(choices);
+    fn write(
+        &self,
+        choices: impl Display,
+        usage: Option<&Value>,
+        nvext: Option<&Value>,
+        out: &mut String,
+    ) {
+        let _ = write!(out, "{}{choices}", self.head);
         for (name, value) in [("usage", usage), ("nvext", nvext)] {
             if let Some(value) = value {
-                out.push_str(&format!(r#","{name}":{value}"#));
+                let _ = write!(out, r#","{name}":{value}"#);
             }
         }
         out.push_str("}\n\n");
     }
 
-    fn delta(&mut self, delta: &Value, out: &mut String) {
+    fn delta(&mut self, delta: impl Display, out: &mut String) {
         self.chunk(delta, None, None, out);
+    }
+
+    /// Without a JSON object, which would be built for every token.
+    fn text(&mut self, field: &str, text: &str, out: &mut String) {
+        self.delta(format_args!(r#"{{"{field}":{}}}"#, Value::from(text)), out);
     }
 }
 
 impl Writer for ChatWriter {
     fn open(&mut self, out: &mut String) {
-        self.delta(&json!({ "role": "assistant", "content": "" }), out);
+        self.delta(json!({ "role": "assistant", "content": "" }), out);
     }
 
     fn began(&mut self, _: &Usage, _: &mut String) {}
@@ -73,8 +82,8 @@ impl Writer for ChatWriter {
                 self.logprobs = logprobs::chat(tokens);
                 return;
             }
-            Piece::Text(text) => json!({ "content": text }),
-            Piece::Reasoning(text) => json!({ "reasoning_content": text }),
+            Piece::Text(text) => return self.text("content", text, out),
+            Piece::Reasoning(text) => return self.text("reasoning_content", text, out),
             Piece::CallStart { index, name } => json!({ "tool_calls": [{
                 "index": index,
                 "id": call_id(&self.frame.request, *index),
@@ -86,21 +95,21 @@ impl Writer for ChatWriter {
                 "function": { "arguments": fragment },
             }] }),
         };
-        self.delta(&delta, out);
+        self.delta(delta, out);
     }
 
     fn heartbeat(&mut self, out: &mut String) {
-        self.delta(&json!({}), out);
+        self.delta(json!({}), out);
     }
 
     /// What `nvext` tells stands on the last chunk.
     fn ended(&mut self, ending: &Ending, nvext: Option<Value>, out: &mut String) {
         let finish = Some(finish_reason(&ending.reason));
         if self.include_usage {
-            self.chunk(&json!({}), finish, None, out);
+            self.chunk(json!({}), finish, None, out);
             self.write("[]", Some(&usage(&ending.usage)), nvext.as_ref(), out);
         } else {
-            self.chunk(&json!({}), finish, nvext.as_ref(), out);
+            self.chunk(json!({}), finish, nvext.as_ref(), out);
         }
         out.push_str("data: [DONE]\n\n");
     }

@@ -98,7 +98,7 @@ impl Tagged {
     }
 
     pub(super) fn has_mark(&self, text: &str) -> bool {
-        self.tags.has(text)
+        self.tags.marks().any(|mark| mark == text)
     }
 
     pub(super) fn calls(&self) -> u32 {

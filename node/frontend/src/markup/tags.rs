@@ -38,12 +38,11 @@ pub(crate) struct Opener {
 }
 
 impl Tags {
-    /// Whether `text` is one of the format's marks, spelled as a token.
-    pub(crate) fn has(&self, text: &str) -> bool {
+    pub(crate) fn marks(&self) -> impl Iterator<Item = &'static str> + '_ {
         let pairs = self.reasoning.iter().flat_map(|(open, close)| [*open, *close]);
         let lists = [self.sections, self.closers, self.inner, self.frame];
         let calls = self.calls.iter().map(|opener| opener.tag);
-        pairs.chain(calls).chain(lists.into_iter().flatten().copied()).any(|tag| tag == text)
+        pairs.chain(calls).chain(lists.into_iter().flatten().copied())
     }
 }
 

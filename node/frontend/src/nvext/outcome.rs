@@ -42,6 +42,15 @@ impl Outcome {
         }
     }
 
+    /// The serving engine's blocks never reach the node's tiers.
+    pub(crate) fn reject_pins(&mut self) {
+        if !self.pins.is_empty() {
+            let why = "the serving engine keeps its KV cache to itself, and its HTTP interface takes no \
+                       pins or retention";
+            self.verdict = Verdict::Rejected(why.into());
+        }
+    }
+
     /// Whether the client should know without asking.
     pub(crate) fn is_news(&self) -> bool {
         ["nvext.", "x-dynamo-", CONTROLS].iter().any(|ours| self.hint.starts_with(ours))

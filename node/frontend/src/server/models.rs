@@ -68,14 +68,14 @@ fn entry(model: &ServedModel, dialect: Dialect) -> Value {
             "object": "model",
             "created": model.created,
             "owned_by": "dynamo-node",
-            "max_model_len": model.context,
+            "max_model_len": model.listed(model.context),
         }),
         Dialect::Anthropic => json!({
             "type": "model",
             "id": model.name,
             "display_name": model.name,
             "created_at": utc(model.created),
-            "max_input_tokens": model.context,
+            "max_input_tokens": model.listed(model.context),
         }),
     }
 }

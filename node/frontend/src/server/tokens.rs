@@ -6,7 +6,8 @@ use crate::ask::Ask;
 use crate::error::{ApiError, Dialect};
 use crate::keys::Caller;
 use crate::prompt::client::Client;
-use crate::{prompt, tokenize};
+use crate::prompt::{self, tokenizer};
+use crate::tokenize;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -66,11 +67,12 @@ async fn count(
             let (mut ask, _) =
                 endpoint.read(&body, || task.seal(&tenant.id), recalled, volatile)?;
             let (served, key) = task.resolve(&mut ask, &tenant)?;
-            prompt::tokens(&ask, &served, &key, &task.cache, client)
+            let tokens = prompt::tokens(&ask, &served, &key, &task.cache, client)?;
+            Ok(tokens.len().div_ceil(served.scale() as usize))
         })
         .await
     };
-    let counted = count.await.map(|tokens| shape(tokens.len()).to_string());
+    let counted = count.await.map(|tokens| shape(tokens).to_string());
     let counted = counted.map_err(|error| error.about(endpoint.prompt_field()));
     told(&app, endpoint.dialect(), counted)
 }
@@ -79,7 +81,7 @@ pub(super) async fn tokenize(app: State<Arc<App>>, headers: HeaderMap, body: Bod
     reply(app, &headers, body, |app, tenant, body, client| {
         let mut read = tokenize::read(body, &app.limits.volatile_lines)?;
         let (served, key) = app.resolve(&mut read.ask, tenant)?;
-        let tokenizer = served.model.tokenizer();
+        let tokenizer = tokenizer(&served)?;
         let tokens = match (&read.ask.raw, read.add_special) {
             (None, false) => prompt::tokens(&read.ask, &served, &key, &app.cache, client)?,
             (None, true) => {
@@ -98,7 +100,7 @@ pub(super) async fn detokenize(app: State<Arc<App>>, headers: HeaderMap, body: B
     reply(app, &headers, body, |app, tenant, body, _| {
         let (model, tokens) = tokenize::read_tokens(body)?;
         let (served, _) = app.resolve(&mut Ask { model, ..Ask::default() }, tenant)?;
-        let text = tokenize::text(&tokens, served.model.tokenizer())?;
+        let text = tokenize::text(&tokens, tokenizer(&served)?)?;
         Ok(json!({ "prompt": text }).to_string())
     })
     .await

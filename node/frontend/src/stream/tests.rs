@@ -7,6 +7,7 @@ use protocol::time::Span;
 
 fn shape() -> Shape {
     Shape {
+        scale: 1,
         prompt_tokens: 10,
         format: Format::Hermes,
         tools: crate::testing::tools(),

@@ -62,6 +62,7 @@ impl Model {
             templates: Sources { default: Some(TEMPLATE.to_owned()), ..Sources::default() },
             warnings: Vec::new(),
             specials: Vec::new(),
+            context: None,
             eos: config.eos.clone(),
         };
         let mut model = Self::of(path, parts, config, Weights::none(), &OpenOptions::default())?;

@@ -54,6 +54,21 @@ fn order_is_tier_then_priority_then_work_then_arrival() {
 }
 
 #[test]
+fn with_a_limit_of_tokens_the_next_waits_for_room_and_one_too_large_runs_alone() {
+    let mut queue = Queue::new(Config::default());
+    run(&mut queue, at(0), In::Tokens(2000));
+    let mut admitted = |now, input| run(&mut queue, at(now), input);
+    let admit = |id| Out::Admit(RequestId(id));
+    assert_eq!(admitted(0, arrive(1, 0, 0, 1200)), [admit(1)]);
+    assert_eq!(admitted(0, arrive(2, 0, 0, 800)), [admit(2)]);
+    assert_eq!(admitted(1000, arrive(3, 0, 0, 3000)), []);
+    assert_eq!(admitted(2000, arrive(4, 0, 0, 10)), []);
+    assert_eq!(admitted(3000, In::Done(RequestId(1))), []);
+    assert_eq!(admitted(3000, In::Done(RequestId(2))), [admit(3)]);
+    assert_eq!(admitted(3000, In::Done(RequestId(3))), [admit(4)]);
+}
+
+#[test]
 fn waiting_raises_as_priority_does() {
     let mut queue = full(Config::default());
     run(&mut queue, at(0), arrive(1, 0, 0, 1));

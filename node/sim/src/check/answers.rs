@@ -117,7 +117,10 @@ impl Answers {
                     return Err(format!("{id:?} goes on at position {told} instead of {given}"));
                 }
             }
-            StreamItem::Logprobs(_) | StreamItem::PinsEnd(_) | StreamItem::Held(_) => {}
+            StreamItem::Logprobs(_)
+            | StreamItem::PinsEnd(_)
+            | StreamItem::NoPins
+            | StreamItem::Held(_) => {}
             StreamItem::Failed(_) => return self.verify(id, None),
             StreamItem::Finished(finish) => {
                 request.end = End::Answered;

@@ -40,6 +40,7 @@ impl Order {
             | In::Again(_)
             | In::Leased(_)
             | In::Started(_)
+            | In::Tokens(_)
             | In::Window(_) => {}
         }
     }

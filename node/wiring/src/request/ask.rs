@@ -427,8 +427,15 @@ impl Ask {
                 self.finish(reason, output_tokens, out);
             }
             StreamItem::Failed(refusal) => self.refused(refusal, now, out),
-            StreamItem::PinsEnd(_) => pass(item),
-            StreamItem::Resumed(_) | StreamItem::Held(_) => {}
+            StreamItem::PinsEnd(_) => {
+                let target = attempt.placed.plan.prefill;
+                let private = self.context.loads.node(&target.node).is_some_and(|node| {
+                    let mut engines = node.view.engines.iter();
+                    engines.any(|it| it.engine == target.engine && it.block_bytes == 0)
+                });
+                pass(if private { StreamItem::NoPins } else { item });
+            }
+            StreamItem::Resumed(_) | StreamItem::Held(_) | StreamItem::NoPins => {}
         }
     }
 

@@ -22,6 +22,8 @@ const SLOTS_WITHIN: Span = Span::secs(600);
 const PROBE_TOKENS: u32 = 256;
 /// The block manager hears of a prompt of this length while it waits for admission.
 const QUEUED_TOKENS: usize = 1024;
+/// An answer counts as at most so many tokens at its admission, because most clients set no limit.
+const ANSWER_TOKENS: u32 = 1024;
 /// Between two looks at a source that is computing, and the shortest pause before a look for slots.
 const LOOK_EVERY: Span = Span::millis(10);
 /// Longest wait for the entry node to take an answer. It gives its client up before that, and this
@@ -101,8 +103,8 @@ pub enum Out {
     Release(LeaseId),
     /// For the block manager; not answered.
     Store(kvstore::In),
-    /// Give the prompt to the engine. The job takes the batch slot and the lease with it: both end
-    /// when the engine is done with it.
+    /// Give the prompt to the engine. The job takes the lease with it, and the batch slot unless the engine
+    /// is a guest: they end when the engine is done with it.
     Submit(Kv),
     /// Make the engine drop the job.
     Abort,
@@ -278,7 +280,10 @@ impl Run {
         if self.engine.shares_kv && prompt.tokens.len() >= QUEUED_TOKENS {
             out.push(Out::Store(kvstore::In::Queued(Box::new(self.prepare(LeaseId(0))))));
         }
+        // An answer that cannot be continued needs room for all of it.
+        let answer = if prompt.constraint.is_some() { u32::MAX } else { ANSWER_TOKENS };
         out.push(Out::Enqueue(Arrival {
+            tokens: count(&prompt.tokens).saturating_add(prompt.limits.max_tokens.min(answer)),
             id: self.ticket,
             strict: prompt.hints.strict_priority,
             priority: prompt.hints.priority,

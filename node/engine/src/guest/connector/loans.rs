@@ -4,9 +4,13 @@
 //! held until every worker has read it or the scheduler has dropped the request, whatever becomes of
 //! the job meanwhile.
 
+mod pages;
+
+use super::keys::{Key, Keys};
 use super::messages::{Layout, Match, Plan, Progress, Question, Saves};
 use super::offer::Offer;
 use crate::guest::{Outbox, random};
+use pages::{Keyed, Partial};
 use protocol::block::{Generation, SlotId, SlotRef};
 use protocol::hash::{GRANULE, PrefixHash, RoutingKey, Token};
 use protocol::op::{EngineEvent, EngineOp, Grant, GuestEvent, LeaseId, OwnKv, Staged};
@@ -67,6 +71,7 @@ struct Loan {
     has_job: bool,
     claimed: bool,
     steps: u32,
+    keyed: Option<Keyed>,
 }
 
 impl Loan {
@@ -108,6 +113,7 @@ impl Loan {
 }
 
 /// The copies of one step of the engine.
+#[derive(Default)]
 struct Step {
     /// Workers that have yet to make them.
     workers: u32,
@@ -115,11 +121,15 @@ struct Step {
     loans: Vec<(LoanId, bool)>,
     /// What is staged then.
     saves: Vec<EngineEvent>,
+    /// The pages of which it saves one part.
+    parts: Vec<(u32, Key)>,
 }
 
 pub(super) struct Loans {
     block_tokens: u32,
     workers: u32,
+    /// Of one block.
+    parts: u32,
     /// Of one checkpoint.
     pieces: u32,
     /// No longer prefix fits into DRAM.
@@ -132,6 +142,8 @@ pub(super) struct Loans {
     leases: BTreeMap<LeaseId, LoanId>,
     steps: BTreeMap<u64, Step>,
     last_step: u64,
+    /// Pages that some workers have yet to save, by data-parallel rank and key.
+    partial: BTreeMap<(u32, Key), Partial>,
     /// Slots of the staging area. The last one is used first, so most are never touched.
     free: Vec<u32>,
     outbox: Outbox,
@@ -147,6 +159,7 @@ impl Loans {
         Self {
             block_tokens: layout.block_tokens,
             workers: layout.workers,
+            parts: layout.parts(),
             pieces: layout.pieces,
             blocks_max: dram_slots.saturating_sub(layout.pieces),
             lost_checkpoints: 0,
@@ -155,6 +168,7 @@ impl Loans {
             leases: BTreeMap::new(),
             steps: BTreeMap::new(),
             last_step: 0,
+            partial: BTreeMap::new(),
             free: (0..staging_slots).rev().collect(),
             outbox,
         }
@@ -166,6 +180,7 @@ impl Loans {
         kv: &OwnKv,
         grant: Grant,
         guard: Box<dyn Send>,
+        keys: Option<Keys>,
     ) -> LoanId {
         let lease = grant.lease;
         let loan = Loan {
@@ -185,6 +200,7 @@ impl Loans {
             has_job: true,
             claimed: false,
             steps: 0,
+            keyed: keys.map(Keyed::new),
         };
         let id = LoanId(random());
         self.loans.insert(id, loan);
@@ -247,14 +263,19 @@ impl Loans {
 
     /// Gives each full block that DRAM lacks a slot in the staging area, as far as there are any.
     pub(super) fn step(&mut self, requests: &[Progress]) -> Plan {
-        let mut step = Step { workers: self.workers, loans: Vec::new(), saves: Vec::new() };
+        let mut step = Step { workers: self.workers, ..Step::default() };
         let requests = requests.iter().map(|progress| self.advance(progress, &mut step)).collect();
+        Plan { step: self.begin(step), requests }
+    }
+
+    /// The number of a step, unless it has nothing to copy.
+    fn begin(&mut self, step: Step) -> Option<u64> {
         if step.loans.is_empty() {
-            return Plan { step: None, requests };
+            return None;
         }
         self.last_step += 1;
         self.steps.insert(self.last_step, step);
-        Plan { step: Some(self.last_step), requests }
+        Some(self.last_step)
     }
 
     fn advance(&mut self, progress: &Progress, step: &mut Step) -> Saves {
@@ -319,11 +340,12 @@ impl Loans {
             return drop(self.steps.insert(number, step));
         }
         step.saves.into_iter().for_each(|staged| self.outbox.tell(staged));
+        step.parts.into_iter().for_each(|page| self.saved_part(page));
         for (id, loaded) in step.loans {
             let outbox = self.outbox.clone();
             self.change(id, |loan| {
                 loan.steps -= 1;
-                if loaded {
+                if loaded && loan.keyed.as_mut().is_none_or(Keyed::end_load) {
                     loan.give_back(&outbox);
                 }
             });
@@ -338,6 +360,11 @@ impl Loans {
         self.change(id, |loan| loan.claimed = false);
     }
 
+    #[cfg(test)]
+    pub(super) fn free_slots(&self) -> usize {
+        self.free.len()
+    }
+
     /// Changes a loan, and ends it if nobody needs it any more.
     fn change(&mut self, id: LoanId, change: impl FnOnce(&mut Loan)) {
         let Some(loan) = self.loans.get_mut(&id) else { return };
@@ -348,6 +375,8 @@ impl Loans {
             && let Some(mut loan) = self.loans.remove(&id)
         {
             self.leases.remove(&loan.lease);
+            let unfinished = self.partial.extract_if(.., |_, page| page.loan == id);
+            self.free.extend(unfinished.map(|(_, page)| page.staged.from.slot.0));
             loan.give_back(&self.outbox);
             self.outbox.release(loan.guard);
         }

@@ -1,5 +1,6 @@
 //! What the connector and the node say to each other, as lines of JSON.
 
+use super::keys::Key;
 use super::loans::LoanId;
 use protocol::hash::Token;
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,9 @@ pub(in crate::guest) struct Layout {
     /// Of one checkpoint.
     #[serde(default)]
     pub(super) pieces: u32,
+    /// The engine names its pages by keys of its own, and sends [`Pages`].
+    #[serde(default)]
+    pub(super) keyed: bool,
     pub(super) dtype: String,
     /// All else that must be equal for equal bytes: version, backend, shapes, weights.
     pub(super) name: String,
@@ -69,6 +73,8 @@ pub(super) enum Message {
     Match(Question),
     /// The engine is about to load or save; answered by a [`Plan`].
     Step { requests: Vec<Progress> },
+    /// One worker asks about consecutive pages; answered by [`Found`].
+    Pages(Pages),
     /// The engine has dropped the request, and saves nothing more of it.
     End { loan: LoanId },
     /// A worker has made a step's copies.
@@ -142,4 +148,33 @@ pub(super) struct Saves {
     pub(super) checkpoints: Vec<Vec<u32>>,
     /// The node need not hear of the request again until more blocks than this are full.
     pub(super) next: u32,
+}
+
+#[derive(Deserialize, Clone, Copy, PartialEq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Wish {
+    Look,
+    Load,
+    Save,
+}
+
+#[derive(Deserialize, Debug)]
+pub(super) struct Pages {
+    pub(super) wish: Wish,
+    /// The worker's part of each block.
+    pub(super) part: u32,
+    /// The index of the first page in its sequence, and the key of the page before it.
+    pub(super) first: u32,
+    pub(super) parent: Option<Key>,
+    pub(super) keys: Vec<Key>,
+}
+
+#[derive(Serialize, PartialEq, Debug, Default)]
+pub(super) struct Found {
+    /// What the worker reports when it is done; `None` if there is nothing to copy.
+    pub(super) step: Option<u64>,
+    /// For the leading pages: their slots in DRAM, or in the staging area. `None` is one that need not be saved.
+    pub(super) slots: Vec<Option<u32>>,
+    /// The next page can be saved soon: there is no room yet, or its tokens are on their way to the node.
+    pub(super) later: bool,
 }

@@ -45,7 +45,16 @@ impl Offer {
     }
 
     pub(super) fn has(&self, index: u32) -> bool {
-        self.blocks.get(&index).is_some_and(|block| block.slot.is_some())
+        self.slot(index).is_some()
+    }
+
+    pub(super) fn slot(&self, index: u32) -> Option<u32> {
+        self.blocks.get(&index)?.slot
+    }
+
+    /// Whether the first block that is not in DRAM may still come.
+    pub(super) fn is_fetching(&self, now: Time) -> bool {
+        self.blocks.values().find(|it| it.slot.is_none()).is_some_and(|it| now < it.deadline)
     }
 
     /// From the start of a range on: the slots of those in DRAM, and how many are there or may still come.

@@ -1,7 +1,6 @@
 //! The connector's Unix socket. Only the node's user and root may speak on it.
 
 use super::messages::{Hello, Layout, Role, VERSIONS};
-use crate::guest::dialect::vllm;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -30,7 +29,7 @@ const BLOCK_TOKENS_MAX: u32 = 1 << 20;
 const PIECES_MAX: u32 = 1 << 16;
 
 impl Layout {
-    fn parts(&self) -> u32 {
+    pub(super) fn parts(&self) -> u32 {
         self.workers / self.replicas.max(1)
     }
 
@@ -146,8 +145,12 @@ pub(in crate::guest) struct Listener {
 }
 
 impl Listener {
-    /// Listens until the first worker has connected. `Err` says why none has, with the remedy.
-    pub(in crate::guest) async fn wait(path: &Path, within: Duration) -> Result<Self, String> {
+    /// Listens until the first worker has connected. `Err` says why none has, with the remedy: the `flags`.
+    pub(in crate::guest) async fn wait(
+        path: &Path,
+        within: Duration,
+        flags: &str,
+    ) -> Result<Self, String> {
         let socket = bind(path).map_err(|error| {
             format!("cannot listen on {}: {error}; set engine.server.socket to a short path that this user can write to", path.display())
         })?;
@@ -164,8 +167,7 @@ impl Listener {
         let layout = timeout(within, first).await.map_err(|_| {
             format!(
                 "no connector is loaded, or another node has it; pip install the python folder of dynamo-node's source beside \
-                 vLLM, start that with --kv-transfer-config '{}', and restart the node",
-                vllm::connector_config(path)
+                 the engine, start that with {flags}, and restart the node"
             )
         })??;
         Ok(Self { incoming, layout, early })

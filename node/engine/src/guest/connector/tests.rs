@@ -1,4 +1,4 @@
-use super::messages::{Match, Progress, Question};
+use super::messages::{Found, Match, Pages, Progress, Question};
 use super::*;
 use crate::guest::Outgoing;
 use protocol::block::{Generation, SlotId};
@@ -31,6 +31,22 @@ impl Bench {
 
     /// With checkpoints of so many `pieces` after the first block and after the third.
     fn with_checkpoints(staging: u32, pieces: u32) -> Self {
+        Self::open(staging, pieces, None)
+    }
+
+    /// For SGLang.
+    fn keyed(staging: u32) -> Self {
+        Self::open(staging, 0, Some(Keys::new("s", &[Token(5); 81], 16)))
+    }
+
+    /// One worker's question about these pages of the prompt, if it goes on with equal tokens.
+    fn pages(&mut self, wish: Wish, part: u32, pages: std::ops::Range<usize>) -> Found {
+        let all = Keys::new("s", &[Token(5); 160], 16).all;
+        let (first, parent) = (pages.start as u32, all[..pages.start].last().copied());
+        self.loans.pages(0, &Pages { wish, part, first, parent, keys: all[pages].into() })
+    }
+
+    fn open(staging: u32, pieces: u32, keys: Option<Keys>) -> Self {
         let layout =
             Layout { block_tokens: 16, workers: 2, part_bytes: 1, pieces, ..Layout::default() };
         let (sender, outgoing) = mpsc::unbounded_channel();
@@ -54,7 +70,7 @@ impl Bench {
             grant.checkpoints.offered =
                 offered.map(|(blocks, first)| Offered { blocks, first }).into();
         }
-        let id = loans.open(&prompt, &kv, grant, Box::new(()));
+        let id = loans.open(&prompt, &kv, grant, Box::new(()), keys);
         Self { loans, id, key, outgoing }
     }
 
@@ -234,4 +250,78 @@ fn fuzz_messages() {
             bench.loans.done((*step).into());
         },
     );
+}
+
+#[test]
+fn keys_are_those_that_the_backend_checks_however_the_tokens_come() {
+    let tokens: Vec<Token> = (0..40).map(Token).collect();
+    let backend = include_str!("../../../../../python/dynamo_node/sglang.py");
+    let known = backend.split_once("KNOWN_KEY = \"").unwrap().1[..32].to_owned();
+    for cut in 0..40 {
+        let mut keys = Keys::new("s", &tokens[..cut], 16);
+        keys.append(&tokens[cut..]);
+        assert_eq!(keys.all[1..], [known.clone().into()]);
+    }
+}
+
+#[test]
+fn sglang_finds_what_has_arrived_and_holds_it_until_its_first_token_and_its_last_load() {
+    let mut bench = Bench::keyed(4);
+    assert!(
+        bench.loans.is_fetching(bench.id, Time(0)) && !bench.loans.is_fetching(bench.id, DEADLINE)
+    );
+    assert_eq!(
+        bench.pages(Wish::Look, 0, 0..5),
+        Found { slots: vec![Some(40)], ..Found::default() }
+    );
+    [1, 2].into_iter().for_each(|index| bench.arrive(index));
+    assert!(!bench.loans.is_fetching(bench.id, Time(0)));
+    let [first, second] = [0, 1].map(|part| bench.pages(Wish::Load, part, 1..5));
+    assert_eq!([&first.slots, &second.slots], [&[Some(41), Some(42)]; 2]);
+    bench.loans.done(first.step.unwrap());
+    bench.loans.started(bench.id, 48, 32);
+    let sources = PromptSources { gpu: 16, peer: 32, computed: 33, ..PromptSources::default() };
+    assert_eq!(bench.loans.sources(bench.id), Some(sources));
+    assert_eq!(bench.pages(Wish::Load, 0, 0..5), Found::default());
+    assert!(bench.outgoing.is_empty());
+    bench.loans.done(second.step.unwrap());
+    assert_eq!(bench.outgoing.len(), 3, "two imports and the loan");
+}
+
+#[test]
+fn a_page_of_sglang_is_staged_when_every_worker_has_written_its_part_once() {
+    let mut bench = Bench::keyed(2);
+    let staged = |bench: &mut Bench| -> Vec<u32> {
+        let events = std::iter::from_fn(|| bench.outgoing.try_recv().ok());
+        let index = |event| match event {
+            Outgoing::Event(EngineEvent::Guest(GuestEvent::Staged(it))) => Some(it.index),
+            _ => None,
+        };
+        events.filter_map(index).collect()
+    };
+    let first = bench.pages(Wish::Save, 0, 0..5);
+    assert_eq!(
+        (&first.slots[..], first.later),
+        (&[None, Some(0), Some(1)][..], true),
+        "no more room"
+    );
+    assert_eq!(bench.pages(Wish::Save, 0, 1..3).slots, [None, None]);
+    bench.loans.done(first.step.unwrap());
+    assert!(staged(&mut bench).is_empty());
+    let second = bench.pages(Wish::Save, 1, 0..3);
+    assert_eq!((&second.slots, second.later), (&first.slots, false));
+    bench.loans.done(second.step.unwrap());
+    assert_eq!(staged(&mut bench), [1, 2]);
+    [0, 1].into_iter().for_each(|at| bench.loans.perform(&EngineOp::Discard(slot(at))));
+
+    let unknown = |later| Found { later, ..Found::default() };
+    assert_eq!(bench.pages(Wish::Save, 0, 5..6), unknown(true), "its tokens are on their way");
+    bench.loans.answered(bench.id, &[Token(5); 15]);
+    assert_eq!(bench.loans.unsaved(bench.id, 96), 3);
+    assert_eq!(bench.pages(Wish::Save, 0, 6..7), unknown(false));
+    let last = bench.pages(Wish::Save, 0, 5..6);
+    bench.loans.done(last.step.unwrap());
+    assert_eq!(bench.loans.unsaved(bench.id, 96), 1, "the other worker's part");
+    bench.loans.job_ended(bench.id);
+    assert_eq!(bench.loans.free_slots(), 2);
 }

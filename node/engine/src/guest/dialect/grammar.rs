@@ -1,7 +1,8 @@
-//! A constraint as servers take it: a JSON schema, or a structural tag of xgrammar, which vLLM and
-//! SGLang both use.
+//! A constraint as servers take it: a JSON schema, or a structural tag of xgrammar, which vLLM,
+//! SGLang and TensorRT-LLM use.
 
 use super::unsupported;
+use crate::api::Job;
 use protocol::constraint::{Callable, Calls, Constraint, Form, Lead, Schema, TextForm};
 use protocol::prompt::Refusal;
 use serde_json::{Value, json};
@@ -9,8 +10,7 @@ use serde_json::{Value, json};
 pub(super) enum Grammar {
     /// The whole answer is JSON.
     Schema(Value),
-    /// As JSON text.
-    Tag(String),
+    Tag(Value),
 }
 
 /// A server applies a grammar from its first token, so it cannot continue an answer.
@@ -33,28 +33,29 @@ pub(super) fn of(constraint: &Constraint, resumed: u32) -> Result<Grammar, Refus
             sequence(vec![json!({"type": "optional", "content": reasoning(opens, closes)}), form])
         }
     };
-    Ok(Grammar::Tag(json!({"type": "structural_tag", "format": format}).to_string()))
+    Ok(Grammar::Tag(json!({"type": "structural_tag", "format": format})))
 }
 
 /// For a server that takes only a schema.
-pub(super) fn schema_only(constraint: &Constraint, resumed: u32) -> Result<Value, Refusal> {
+pub(super) fn schema_only(job: &Job) -> Result<Option<Value>, Refusal> {
+    let Job { constraint: Some(constraint), resumed, .. } = job else { return Ok(None) };
     match (&constraint.lead, &constraint.form) {
-        _ if resumed > 0 => unsupported("the rest of a JSON answer"),
+        _ if *resumed > 0 => unsupported("the rest of a JSON answer"),
         (Lead::Through(_), _) => unsupported("JSON answers after reasoning"),
         (_, Form::Calls(_)) => unsupported("a tool_choice that forces a call"),
         (_, Form::TextOrCalls(..)) => unsupported("JSON answers together with tools"),
-        (_, Form::Text(form)) => schema(text(form)),
+        (_, Form::Text(form)) => schema(text(form)).map(Some),
     }
 }
 
-fn text(form: &TextForm) -> Option<&Schema> {
+pub(super) fn text(form: &TextForm) -> Option<&Schema> {
     match form {
         TextForm::JsonObject => None,
         TextForm::JsonSchema(schema) => Some(schema),
     }
 }
 
-fn schema(schema: Option<&Schema>) -> Result<Value, Refusal> {
+pub(super) fn schema(schema: Option<&Schema>) -> Result<Value, Refusal> {
     let Some(schema) = schema else { return Ok(json!({"type": "object"})) };
     serde_json::from_str(&schema.text).or_else(|_| unsupported("this schema"))
 }

@@ -1,160 +1,170 @@
-//! Servers that take text and return text.
+//! OpenAI's Completions and Chat Completions APIs.
 
-use super::{Call, Dialect, Request, count, grammar, logit_bias, unsupported};
-use crate::guest::reply::{Error, Reply};
-use crate::guest::server::{Server, ServerError, number};
+use super::{
+    Call, Dialect, Request, Spelling, add, chat, count, grammar, items, logit_bias, plain, seed,
+    text, unsupported,
+};
+use crate::guest::reply::{self, Error, Reply};
+use model::Conversation;
+use protocol::constraint::{Form, TextForm};
 use protocol::prompt::Refusal;
-use reqwest::Method;
 use serde_json::{Value, json};
-use std::time::Duration;
 
-/// Longest wait for Ollama to load a model.
-const LOAD_WITHIN: Duration = Duration::from_secs(600);
+const COMPLETIONS: &str = "/v1/completions";
+const CHAT: &str = "/v1/chat/completions";
 
-/// They differ in the fields that they take beside OpenAI's.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::guest) enum OpenAi {
-    LlamaCpp,
-    /// Its OpenAI route wraps every prompt in a chat template, so its own API is used.
-    Ollama,
-    /// OpenAI's fields only: TensorRT-LLM refuses those that it does not know.
-    Plain,
+/// Only fields that the client has set are added to OpenAI's, because servers may refuse others.
+#[derive(Default)]
+pub(in crate::guest) struct OpenAi {
+    /// The server renders messages.
+    chat: bool,
+    /// Of a known engine, which takes further fields.
+    engine: Option<Spelling>,
+}
+
+pub(super) fn messages(engine: Option<Spelling>) -> Box<dyn Dialect> {
+    Box::new(OpenAi { chat: true, engine })
+}
+
+/// A message as the API has it: arguments are JSON text, and results have no name.
+fn message(message: &Value) -> Value {
+    let mut message = message.clone();
+    let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten();
+    for arguments in calls.filter_map(|call| call.pointer_mut("/function/arguments")) {
+        if !arguments.is_string() {
+            *arguments = arguments.to_string().into();
+        }
+    }
+    message.as_object_mut().map(|fields| fields.shift_remove("name"));
+    message
+}
+
+fn response_format(form: &TextForm) -> Result<Value, Refusal> {
+    let Some(schema) = grammar::text(form) else { return Ok(json!({"type": "json_object"})) };
+    let (strict, schema) = (schema.exact, grammar::schema(Some(schema))?);
+    Ok(
+        json!({"type": "json_schema", "json_schema": {"name": "answer", "strict": strict, "schema": schema}}),
+    )
 }
 
 impl OpenAi {
-    /// `owner` is who its list of models names as the owner.
-    pub(in crate::guest) async fn examine(
-        server: &mut Server,
-        owner: &str,
-    ) -> Result<(), ServerError> {
-        // Only vLLM and SGLang take an adapter's name.
-        server.adapters.clear();
-        let endpoint = &server.endpoint;
-        if owner == "llamacpp" {
-            llama_cpp(server).await
-        } else if endpoint
-            .json(endpoint.get("/api/ps"))
-            .await
-            .is_ok_and(|ps| ps["models"].is_array())
-        {
-            ollama(server).await
-        } else {
-            Ok(())
+    fn add_conversation(
+        &self,
+        body: &mut Value,
+        call: &Call<'_>,
+        Conversation { messages, tools, variables }: &Conversation,
+    ) -> Result<(), Refusal> {
+        body["messages"] = messages.iter().map(message).collect();
+        let mut tools: Vec<&Value> = tools.iter().collect();
+        if let Some(calls) = chat::forced(call.job) {
+            tools.retain(|tool| calls.tools.iter().any(|it| tool["function"]["name"] == *it.name));
+            body["tool_choice"] = match &calls.tools[..] {
+                [only] if !calls.parallel => {
+                    json!({"type": "function", "function": {"name": only.name}})
+                }
+                _ => "required".into(),
+            };
         }
+        let format = match call.job.constraint.as_ref().map(|it| &it.form) {
+            Some(Form::Text(form) | Form::TextOrCalls(form, _)) => Some(response_format(form)?),
+            _ => None,
+        };
+        let effort =
+            variables.get("reasoning_effort").filter(|it| self.engine.is_none() && *it != "none");
+        // Without a limit of the client's, the room is counted in bytes, and the server would refuse it.
+        let limit = Some(call.max_tokens).filter(|tokens| *tokens < call.context);
+        let name = if self.engine.is_some() { "max_tokens" } else { "max_completion_tokens" };
+        add(
+            body,
+            [
+                (name, limit.map(Value::from)),
+                ("tools", (!tools.is_empty()).then(|| json!(tools))),
+                ("response_format", format),
+                ("reasoning_effort", effort.cloned()),
+                ("chat_template_kwargs", self.engine.is_some().then(|| json!(variables))),
+            ],
+        );
+        Ok(())
     }
-}
-
-async fn llama_cpp(server: &mut Server) -> Result<(), ServerError> {
-    server.dialect = Box::new(OpenAi::LlamaCpp);
-    let props = server.endpoint.json(server.endpoint.get("/props")).await?;
-    server.sources.splice(0..0, props["model_path"].as_str().map(str::to_owned));
-    server.context = number(&props["default_generation_settings"]["n_ctx"]);
-    server.max_batch = number(&props["total_slots"]);
-    server.kv_tokens = server.context.saturating_mul(server.max_batch);
-    Ok(())
-}
-
-async fn ollama(server: &mut Server) -> Result<(), ServerError> {
-    server.dialect = Box::new(OpenAi::Ollama);
-    let (endpoint, model) = (&server.endpoint, json!({"model": server.model}));
-    let post = |path| endpoint.request(Method::POST, path).json(&model).timeout(LOAD_WITHIN);
-    let shown = endpoint.json(post("/api/show")).await?;
-    let lines = shown["modelfile"].as_str().unwrap_or_default().lines();
-    server.sources =
-        lines.filter_map(|line| line.strip_prefix("FROM ")).map(str::to_owned).collect();
-    // It tells the context only of a model that it has loaded.
-    endpoint.ask(post("/api/generate")).await?;
-    let loaded = endpoint.json(endpoint.get("/api/ps")).await?;
-    let mut loaded = loaded["models"].as_array().into_iter().flatten();
-    let ours = loaded.find(|model| model["name"] == server.model.as_str());
-    server.context = ours.map_or(0, |model| number(&model["context_length"]));
-    // It does not tell OLLAMA_NUM_PARALLEL, which is small, and queues the rest.
-    (server.max_batch, server.kv_tokens) = (4, server.context);
-    Ok(())
 }
 
 impl Dialect for OpenAi {
-    fn health(&self) -> &'static str {
-        if *self == Self::LlamaCpp { "/health" } else { "/v1/models" }
+    fn probe(&self, model: &str) -> (&'static str, Value) {
+        if self.chat {
+            let messages = json!([{"role": "user", "content": "Hi"}]);
+            return (CHAT, json!({"model": model, "messages": messages, "max_tokens": 1}));
+        }
+        (COMPLETIONS, json!({"model": model, "prompt": "Hi", "max_tokens": 1}))
     }
 
-    fn takes_text(&self) -> bool {
-        true
-    }
-
-    /// A test request would displace a prompt from one of their few cache slots.
-    fn probe(&self, _: &str) -> Option<(&'static str, Value)> {
-        None
+    fn for_messages(&self) -> Box<dyn Dialect> {
+        messages(None)
     }
 
     fn request(&self, call: &Call<'_>) -> Result<Request, Refusal> {
         let (job, sampling, controls) = (call.job, call.job.sampling, &call.job.controls);
-        if controls.logprobs.is_some() {
-            return unsupported("log probabilities");
-        }
-        if controls.lora.is_some() {
-            return unsupported("LoRA adapters");
-        }
-        let repetition = controls.repetition_penalty;
+        plain(job)?;
         let mut body = json!({
+            "model": call.model,
+            "stream": true,
+            "stream_options": {"include_usage": true},
             "temperature": sampling.temperature,
             "top_p": sampling.top_p,
-            "frequency_penalty": controls.frequency_penalty,
-            "presence_penalty": controls.presence_penalty,
         });
-        if let Some(seed) = sampling.chosen_seed() {
-            body["seed"] = (seed % (1 << 31)).into();
+        let set = |value: f32| (value != 0.0).then(|| value.into());
+        add(
+            &mut body,
+            [
+                ("seed", seed(job)),
+                ("frequency_penalty", set(controls.frequency_penalty)),
+                ("presence_penalty", set(controls.presence_penalty)),
+                ("repetition_penalty", controls.repetition_penalty.map(Value::from)),
+                ("top_k", (sampling.top_k > 0).then(|| sampling.top_k.into())),
+                ("min_p", set(sampling.min_p)),
+                ("logit_bias", logit_bias(job)),
+            ],
+        );
+        if let Some(Value::Object(all)) = self.engine.map(|it| super::sampling(job, it)) {
+            all.into_iter().for_each(|(name, value)| body[name] = value);
         }
-        // Known servers get every value, because their defaults differ from the API's.
-        let mut set = |key: &str, value: Value, asked: bool| {
-            if asked || *self != Self::Plain {
-                body[key] = value;
-            }
-        };
-        set("top_k", json!(sampling.top_k), sampling.top_k > 0);
-        set("min_p", json!(sampling.min_p), sampling.min_p > 0.0);
-        let penalty = if *self == Self::Plain { "repetition_penalty" } else { "repeat_penalty" };
-        set(penalty, json!(repetition.unwrap_or(1.0)), repetition.is_some());
-        let path = if *self == Self::Ollama {
-            body["num_predict"] = call.max_tokens.into();
-            body["stop"] = json!([]);
-            body = json!({"options": body, "raw": true, "truncate": false, "shift": false});
-            "/api/generate"
-        } else {
-            body["max_tokens"] = call.max_tokens.into();
-            body["stream_options"] = json!({"include_usage": true});
-            "/v1/completions"
-        };
-        (body["model"], body["stream"]) = (call.model.into(), true.into());
-        match (logit_bias(job), self) {
-            (Some(_), Self::Ollama) => return unsupported("logit_bias"),
-            (Some(biases), _) => body["logit_bias"] = biases,
-            (None, _) => {}
+        if let Some(conversation) = call.conversation {
+            self.add_conversation(&mut body, call, conversation)?;
+            return Ok(Request::new(CHAT, body, None));
         }
-        if let Some(constraint) = &job.constraint {
-            let schema = grammar::schema_only(constraint, job.resumed)?;
-            match self {
-                Self::LlamaCpp => body["json_schema"] = schema,
-                Self::Ollama => body["format"] = schema,
-                Self::Plain => return unsupported("JSON answers"),
-            }
+        if grammar::schema_only(job)?.is_some() {
+            return unsupported("JSON answers");
         }
-        Ok(Request { path, header: None, body, prompt: "prompt" })
+        (body["prompt"], body["max_tokens"]) = (call.text.into(), call.max_tokens.into());
+        Ok(Request::new(COMPLETIONS, body, None))
     }
 
-    fn read(&self, event: &Value, reply: &mut Reply) -> Result<(), Error> {
-        let (choice, usage) = (&event["choices"][0], &event["usage"]);
-        let text =
-            |places: [&Value; 2]| places.into_iter().find_map(Value::as_str).map(str::to_owned);
-        let count = |places: [&Value; 2]| places.into_iter().find_map(count);
-        reply.pieces.extend(text([&choice["text"], &event["response"]]).filter(|t| !t.is_empty()));
-        reply.reason =
-            text([&choice["finish_reason"], &event["done_reason"]]).or(reply.reason.take());
-        reply.output_tokens =
-            count([&usage["completion_tokens"], &event["eval_count"]]).or(reply.output_tokens);
-        let cached =
-            [&usage["prompt_tokens_details"]["cached_tokens"], &event["timings"]["cache_n"]];
-        reply.cached_tokens = count(cached).or(reply.cached_tokens);
+    fn read(&self, data: &str, reply: &mut Reply) -> Result<(), Error> {
+        let event = &reply::event(data)?;
+        let choice = &event["choices"][0];
+        let (delta, piece) = (&choice["delta"], |value: &Value| text(value).unwrap_or_default());
+        reply.text(&piece(&choice["text"]));
+        let reasoning = text(&delta["reasoning_content"]).unwrap_or(piece(&delta["reasoning"]));
+        let said = reply.chat.say(&reasoning, &piece(&delta["content"]));
+        reply.text(&said);
+        for call in items(&delta["tool_calls"]) {
+            reply.chat.call(call["index"].as_u64(), &call["function"])?;
+        }
+        reply.is_moving |= delta.is_object();
+        read_end(event, reply);
+        if let Some(reason) = choice["finish_reason"].as_str() {
+            let rest = reply.chat.end(reason == "length")?;
+            reply.text(&rest);
+        }
         Ok(())
     }
+}
+
+/// Takes the finish reason and the usage, if an event has them.
+pub(super) fn read_end(event: &Value, reply: &mut Reply) {
+    let usage = &event["usage"];
+    let cached = [&usage["prompt_tokens_details"]["cached_tokens"], &event["timings"]["cache_n"]];
+    reply.reason = text(&event["choices"][0]["finish_reason"]).or(reply.reason.take());
+    reply.prompt_tokens = count(&usage["prompt_tokens"]).or(reply.prompt_tokens);
+    reply.output_tokens = count(&usage["completion_tokens"]).or(reply.output_tokens);
+    reply.cached_tokens = cached.into_iter().find_map(count).or(reply.cached_tokens);
 }

@@ -2,12 +2,13 @@
 
 use super::grammar::{self, Grammar};
 use super::{
-    Call, Dialect, Flag, OpenAi, Request, Setup, count, items, logprobs, sampling, tokens,
+    Call, Dialect, Flag, Request, Setup, Takes, VLLM, count, items, logprobs, openai, sampling,
+    text, tokens,
 };
 use crate::guest::GuestKind;
 use crate::guest::events::Feed;
-use crate::guest::reply::{Error, Reply};
-use crate::guest::server::Server;
+use crate::guest::reply::{self, Error, Reply};
+use crate::guest::server::{Server, Watch};
 use protocol::prompt::Refusal;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ const COMPLETIONS: &str = "/v1/completions";
 const TRIED: (u32, u32) = (0, 32);
 
 /// The flags that load the node's Python code into the engine.
-pub(in crate::guest) const CONNECTOR_FLAG: &str = "--kv-transfer-config";
+const CONNECTOR_FLAG: &str = "--kv-transfer-config";
 pub(in crate::guest) const GUARD_FLAG: &str = "--middleware";
 
 /// Remedies for a server that its operator started.
@@ -33,8 +34,13 @@ pub(in crate::guest) struct Vllm {
     pub(in crate::guest) priority: bool,
 }
 
+/// What an operator adds to the command line for the connector.
+pub(in crate::guest) fn connector_flags(socket: &Path) -> String {
+    format!("{CONNECTOR_FLAG} '{}'", connector_config(socket))
+}
+
 /// The value of `--kv-transfer-config` that loads the connector.
-pub(in crate::guest) fn connector_config(socket: &Path) -> Value {
+fn connector_config(socket: &Path) -> Value {
     json!({
         "kv_connector": "Connector",
         "kv_connector_module_path": "dynamo_node.vllm",
@@ -93,26 +99,29 @@ pub(in crate::guest) fn command_line(setup: &Setup<'_>) -> (Vec<String>, Vec<Fla
 pub(in crate::guest) async fn examine(server: &mut Server) {
     let endpoint = server.endpoint.clone();
     let metrics = endpoint.ask(endpoint.get("/metrics")).await.unwrap_or_default();
-    let info = metrics.lines().find(|line| line.starts_with("vllm:cache_config_info{"));
+    // One line for each data-parallel rank.
+    let mut infos = metrics.lines().filter(|line| line.starts_with("vllm:cache_config_info{"));
+    let (ranks, info) = (infos.clone().count() as u32, infos.next());
     let label = |name: &str| {
         let mut pairs = info?.split(['{', ',', '}']).filter_map(|pair| pair.split_once('='));
         Some(pairs.find(|(key, _)| *key == name)?.1.trim_matches('"'))
     };
     let number = |name| label(name).and_then(|text| text.parse::<u32>().ok()).unwrap_or(0);
     server.block_tokens = number("block_size");
-    // With several cache groups a token takes room in more than one block.
+    // With several cache groups a token takes room in more than one block. Only the blocks are summed over ranks.
     server.kv_tokens = match number("kv_cache_size_tokens") {
         0 => number("num_gpu_blocks").saturating_mul(server.block_tokens),
-        tokens => tokens,
+        tokens => tokens.saturating_mul(ranks),
     };
     if label("enable_prefix_caching") == Some("False") {
         server.lacks("vLLM caches no prefixes; start it with --enable-prefix-caching");
     }
     let version = endpoint.json(endpoint.get("/version")).await.unwrap_or_default();
-    server.version = version["version"].as_str().map(str::to_owned);
-    let mut numbers = server.version.iter().flat_map(|text| text.split('.')).map(str::parse::<u32>);
-    let tried =
-        matches!((numbers.next(), numbers.next()), (Some(Ok(a)), Some(Ok(b))) if (a, b) >= TRIED);
+    server.version = text(&version["version"]);
+    // Only with --enable-tokenizer-info-endpoint.
+    let tokenizer = endpoint.json(endpoint.get("/tokenizer_info")).await.unwrap_or_default();
+    server.template = text(&tokenizer["chat_template"]);
+    let tried = server.is_at_least(TRIED);
     let mut dialect = Vllm { generate: false, priority: tried };
     if server.kind == GuestKind::Vllm {
         if !tried {
@@ -136,21 +145,23 @@ pub(in crate::guest) async fn examine(server: &mut Server) {
         };
         server.feeds = sources.filter_map(feed).collect();
     }
-    server.dialect = Box::new(dialect);
+    (server.watch, server.quirks.takes_salts) = (Watch::status("/health"), true);
+    server.speaks(dialect, Takes::Tokens);
 }
 
 impl Dialect for Vllm {
-    fn health(&self) -> &'static str {
-        "/health"
+    fn probe(&self, model: &str) -> (&'static str, Value) {
+        (COMPLETIONS, json!({"model": model, "prompt": [0], "max_tokens": 1}))
     }
 
-    fn probe(&self, model: &str) -> Option<(&'static str, Value)> {
-        Some((COMPLETIONS, json!({"model": model, "prompt": [0], "max_tokens": 1})))
+    fn for_messages(&self) -> Box<dyn Dialect> {
+        openai::messages(Some(VLLM))
     }
 
     fn request(&self, call: &Call<'_>) -> Result<Request, Refusal> {
         let job = call.job;
-        let mut params = sampling(job);
+        let mut params = sampling(job, VLLM);
+        params["stop_token_ids"] = json!(job.limits.stop_tokens);
         params["max_tokens"] = call.max_tokens.into();
         if let Some(seed) = job.sampling.chosen_seed() {
             params["seed"] = (seed % (1 << 63)).into();
@@ -159,7 +170,7 @@ impl Dialect for Vllm {
         if let Some(constraint) = &job.constraint {
             params["structured_outputs"] = match grammar::of(constraint, job.resumed)? {
                 Grammar::Schema(schema) => json!({"json": schema}),
-                Grammar::Tag(tag) => json!({"structural_tag": tag}),
+                Grammar::Tag(tag) => json!({"structural_tag": tag.to_string()}),
             };
         }
         let (path, prompt, mut body) = if self.generate {
@@ -190,19 +201,21 @@ impl Dialect for Vllm {
             body["kv_transfer_params"]["dynamo_node_loan"] = loan.into();
         }
         let header = call.rank.map(|rank| ("x-data-parallel-rank", rank.to_string()));
-        Ok(Request { path, header, body, prompt })
+        Ok(Request { path, header, body, tokens: Some(prompt) })
     }
 
-    fn read(&self, event: &Value, reply: &mut Reply) -> Result<(), Error> {
-        let pieces = reply.pieces.len();
-        OpenAi::Plain.read(event, reply)?;
+    fn read(&self, data: &str, reply: &mut Reply) -> Result<(), Error> {
+        let event = &reply::event(data)?;
+        openai::read_end(event, reply);
         if let Some(params) = event.get("kv_transfer_params").filter(|it| it.is_object()) {
             reply.held = Some(params.clone());
         }
         let choice = &event["choices"][0];
         // Old versions return only text.
-        let Some(ids) = choice["token_ids"].as_array() else { return Ok(()) };
-        reply.pieces.truncate(pieces);
+        let Some(ids) = choice["token_ids"].as_array() else {
+            reply.text(choice["text"].as_str().unwrap_or_default());
+            return Ok(());
+        };
         reply.tokens.extend(tokens(ids)?);
         let told = &choice["logprobs"];
         reply.logprobs.extend(items(&told["content"]).iter().map(|entry| {

@@ -7,6 +7,9 @@ use rmpv::Value;
 /// Deeper than any event.
 const DEPTH_MAX: usize = 32;
 
+/// The medium of HiCache's host pool.
+const HOST: &str = "CPU_PINNED";
+
 /// The fields of the array forms, in order.
 const STORED: [&str; 12] = [
     "type",
@@ -25,20 +28,20 @@ const STORED: [&str; 12] = [
 const REMOVED: [&str; 4] = ["type", "block_hashes", "medium", "group_idx"];
 
 /// The engine's own name for a block. It is never computed here.
-pub(super) type Hash = u64;
+pub(in crate::guest) type Hash = u64;
 
 #[derive(PartialEq, Debug)]
 pub(in crate::guest) struct Batch {
     /// Unix time by the engine's clock.
     pub(super) time: f64,
-    /// Those about the engine's own pool; its other tiers are left out.
+    /// Those about the engine's own pool, and about SGLang's copies of it in host memory.
     pub(super) events: Vec<Event>,
 }
 
 #[derive(PartialEq, Debug)]
 pub(super) enum Event {
     Stored(Stored),
-    Removed { group: u32, hashes: Vec<Hash> },
+    Removed { group: u32, hashes: Vec<Hash>, on_host: bool },
     Cleared,
 }
 
@@ -46,13 +49,14 @@ pub(super) enum Event {
 pub(in crate::guest) struct Stored {
     /// Fewer than the tokens make if the group leaves blocks out.
     pub(super) hashes: Vec<Hash>,
-    pub(super) parent: Option<Hash>,
+    pub(in crate::guest) parent: Option<Hash>,
     pub(in crate::guest) tokens: Vec<Token>,
-    pub(super) block_tokens: u32,
+    pub(in crate::guest) block_tokens: u32,
     pub(super) group: u32,
     /// Tokens back from the end of a prefix whose blocks the group needs; `u32::MAX` for all.
     pub(super) reach: u32,
     pub(in crate::guest) origin: Origin,
+    pub(super) on_host: bool,
 }
 
 /// Whose a first block is.
@@ -113,12 +117,15 @@ fn stored(event: &Value) -> Option<Stored> {
         group: number(get("group_idx")).unwrap_or(0),
         reach,
         origin,
+        on_host: get("medium").as_str() == Some(HOST),
     })
 }
 
 fn removed(event: &Value) -> Option<Event> {
     let group = number(field(event, &REMOVED, "group_idx")).unwrap_or(0);
-    Some(Event::Removed { group, hashes: list(field(event, &REMOVED, "block_hashes"), hash)? })
+    let hashes = list(field(event, &REMOVED, "block_hashes"), hash)?;
+    let on_host = field(event, &REMOVED, "medium").as_str() == Some(HOST);
+    Some(Event::Removed { group, hashes, on_host })
 }
 
 impl Batch {
@@ -133,7 +140,9 @@ impl Batch {
         for event in all {
             let in_pool = |order: &[&str]| {
                 let medium = field(event, order, "medium").as_str();
-                medium.is_none_or(|it| it == "GPU") && event["locality"].as_str() != Some("REMOTE")
+                medium.is_none_or(|it| it == "GPU" || it == HOST)
+                    && event["ownership"].is_nil()
+                    && event["locality"].as_str() != Some("REMOTE")
             };
             let kind = field(event, &STORED, "type").as_str().ok_or("an event has no type")?;
             let read = match kind {

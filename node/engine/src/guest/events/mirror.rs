@@ -3,6 +3,9 @@
 //! A prefix is usable if every cache group has what it needs there: all blocks, those of a sliding
 //! window, or the last one's state. The index gets the granules that lead to a usable prefix,
 //! and a checkpoint at its end if a group needs less than all blocks.
+//!
+//! SGLang's events have no groups. It drops windows and states within a sequence without a word, but
+//! at a sequence's end only together with the blocks. So there only ends are usable.
 
 use super::batch::{Batch, Event, Hash, Stored};
 use protocol::event::INDEX_GRANULE;
@@ -21,6 +24,9 @@ struct Group {
     block_tokens: u32,
     reach: u32,
 }
+
+/// The key of the prompt that blocks belong to, and its tokens before them.
+pub(in crate::guest) type Owner = (Arc<RoutingKey>, Vec<Token>);
 
 /// The end of a prefix, from which the names of longer ones follow.
 #[derive(Clone)]
@@ -61,17 +67,27 @@ struct Node {
     /// Tokens that must follow until no group needs a missing block any more.
     gap: u32,
     usable: bool,
+    /// It has had a child.
+    followed: bool,
     /// Its children with support, plus one if it is usable. With support, its granules are told.
     support: u32,
+}
+
+impl Node {
+    fn new(parent: Option<Hash>, end: End, granules: Vec<PrefixHash>) -> Self {
+        let (children, gap) = (Vec::new(), u32::MAX);
+        Self { parent, children, end, granules, gap, usable: false, followed: false, support: 0 }
+    }
 }
 
 pub(in crate::guest) struct Mirror {
     /// The engine can hold a block twice, and tells of each copy.
     counts_copies: bool,
+    only_ends: bool,
     groups: BTreeMap<u32, Group>,
     /// Tokens of a node.
     block_tokens: u32,
-    /// Copies by group and hash.
+    /// By group and hash: the copies, or else one bit for each tier that has it.
     held: HashMap<(u32, Hash), u32>,
     nodes: HashMap<Hash, Node>,
     /// The granules that were told, with the number of nodes that have each.
@@ -80,9 +96,10 @@ pub(in crate::guest) struct Mirror {
 }
 
 impl Mirror {
-    pub(in crate::guest) fn new(counts_copies: bool) -> Self {
+    pub(in crate::guest) fn new(counts_copies: bool, only_ends: bool) -> Self {
         Self {
             counts_copies,
+            only_ends,
             groups: BTreeMap::new(),
             block_tokens: 0,
             held: HashMap::new(),
@@ -103,12 +120,12 @@ impl Mirror {
         self.told.clear();
     }
 
-    /// What a batch changes in the index; `None` if the mirror must be cleared. `owner` gives the key
-    /// of a first block that is this cluster's.
+    /// What a batch changes in the index; `None` if the mirror must be cleared. `owner` is asked
+    /// about blocks without a known parent.
     pub(in crate::guest) fn apply(
         &mut self,
         batch: &Batch,
-        owner: impl Fn(&Stored) -> Option<Arc<RoutingKey>>,
+        owner: impl Fn(&Stored) -> Option<Owner>,
     ) -> Option<Vec<GuestEvent>> {
         let changed = self.learn_groups(batch) && !self.nodes.is_empty();
         if changed || self.held.len() > HELD_MAX || self.groups.len() > GROUPS_MAX {
@@ -117,8 +134,8 @@ impl Mirror {
         for event in &batch.events {
             match event {
                 Event::Stored(stored) => self.store(stored, &owner),
-                Event::Removed { group, hashes } => {
-                    hashes.iter().for_each(|hash| self.remove(*group, *hash));
+                Event::Removed { group, hashes, on_host } => {
+                    hashes.iter().for_each(|hash| self.remove(*group, *hash, *on_host));
                 }
                 Event::Cleared => {
                     self.changes.extend(self.told.keys().copied().map(GuestEvent::Evicted));
@@ -145,7 +162,7 @@ impl Mirror {
         news
     }
 
-    fn store(&mut self, stored: &Stored, owner: &impl Fn(&Stored) -> Option<Arc<RoutingKey>>) {
+    fn store(&mut self, stored: &Stored, owner: &impl Fn(&Stored) -> Option<Owner>) {
         let size = stored.block_tokens;
         if self.groups.get(&stored.group).is_none_or(|group| group.block_tokens != size) {
             return;
@@ -155,23 +172,35 @@ impl Mirror {
         }
         for hash in &stored.hashes {
             let copies = self.held.entry((stored.group, *hash)).or_default();
-            *copies = if self.counts_copies { copies.saturating_add(1) } else { 1 };
+            *copies = match self.counts_copies {
+                true => copies.saturating_add(1),
+                false => *copies | 1 << u32::from(stored.on_host),
+            };
             self.refresh(*hash);
         }
+        stored.parent.into_iter().for_each(|parent| self.refresh(parent));
     }
 
-    /// Blocks after an unknown parent or under an unknown salt get no nodes.
-    fn add_nodes(&mut self, stored: &Stored, owner: &impl Fn(&Stored) -> Option<Arc<RoutingKey>>) {
-        let start = match stored.parent {
-            Some(parent) => self.nodes.get(&parent).map(|node| node.end.clone()),
-            None => owner(stored).map(|key| End {
-                key,
-                tokens: 0,
-                name: None,
-                rest: Vec::new(),
-                granule: None,
-            }),
-        };
+    /// The end of what comes before blocks without a known parent. That becomes one node.
+    fn adopt(&mut self, parent: Option<Hash>, (key, before): Owner) -> Option<End> {
+        let mut end = End { key, tokens: 0, name: None, rest: Vec::new(), granule: None };
+        if parent.is_some() == before.is_empty() {
+            return None;
+        }
+        if let Some(parent) = parent {
+            let granules = end.extend(&before);
+            self.nodes.insert(parent, Node::new(None, end.clone(), granules));
+            for group in self.groups.keys() {
+                self.held.entry((*group, parent)).or_insert(1);
+            }
+        }
+        Some(end)
+    }
+
+    /// Blocks without an owner get no nodes.
+    fn add_nodes(&mut self, stored: &Stored, owner: &impl Fn(&Stored) -> Option<Owner>) {
+        let known = self.node(stored.parent).map(|node| node.end.clone());
+        let start = known.or_else(|| self.adopt(stored.parent, owner(stored)?));
         let (Some(mut end), mut parent) = (start, stored.parent) else { return };
         for (hash, tokens) in
             stored.hashes.iter().zip(stored.tokens.chunks(self.block_tokens as usize))
@@ -186,17 +215,11 @@ impl Mirror {
                 }
                 Entry::Occupied(_) => {}
                 Entry::Vacant(place) => {
-                    let (children, end, gap) = (Vec::new(), end.clone(), u32::MAX);
-                    place.insert(Node {
-                        parent,
-                        children,
-                        end,
-                        granules,
-                        gap,
-                        usable: false,
-                        support: 0,
-                    });
-                    self.node(parent).into_iter().for_each(|node| node.children.push(*hash));
+                    place.insert(Node::new(parent, end.clone(), granules));
+                    if let Some(node) = self.node(parent) {
+                        node.children.push(*hash);
+                        node.followed = true;
+                    }
                 }
             }
             parent = Some(*hash);
@@ -207,10 +230,14 @@ impl Mirror {
         self.nodes.get_mut(&hash?)
     }
 
-    fn remove(&mut self, group: u32, mut hash: Hash) {
+    fn remove(&mut self, group: u32, mut hash: Hash, on_host: bool) {
         let Entry::Occupied(mut copies) = self.held.entry((group, hash)) else { return };
-        if *copies.get() > 1 {
-            return *copies.get_mut() -= 1;
+        let left = match self.counts_copies {
+            true => copies.get() - 1,
+            false => copies.get() & !(1 << u32::from(on_host)),
+        };
+        if left > 0 {
+            return *copies.get_mut() = left;
         }
         copies.remove();
         self.refresh(hash);
@@ -242,7 +269,8 @@ impl Mirror {
                     gap = gap.max(group.reach);
                 }
             }
-            let (Some(node), usable) = (self.node(Some(hash)), aligned && gap == 0) else {
+            let usable = aligned && gap == 0 && !(self.only_ends && node.followed);
+            let Some(node) = self.node(Some(hash)) else {
                 continue;
             };
             if std::mem::replace(&mut node.gap, gap) != gap {
@@ -252,14 +280,13 @@ impl Mirror {
                 (false, true) => {
                     self.support(hash);
                     if let Some((parent, name)) = self.checkpoint(hash) {
-                        self.told.insert(name, 1);
+                        *self.told.entry(name).or_default() += 1;
                         self.changes.push(GuestEvent::Cached { parent, names: vec![name] });
                     }
                 }
                 (true, false) => {
                     if let Some((_, name)) = self.checkpoint(hash) {
-                        self.told.remove(&name);
-                        self.changes.push(GuestEvent::Evicted(name));
+                        Self::untell(&mut self.told, &mut self.changes, name);
                     }
                     self.withdraw(hash);
                 }
@@ -272,6 +299,10 @@ impl Mirror {
     fn checkpoint(&self, hash: Hash) -> Option<(Option<PrefixHash>, PrefixHash)> {
         let hybrid = self.groups.values().any(|group| group.reach < u32::MAX);
         let end = self.nodes.get(&hash).map(|node| &node.end)?;
+        if self.only_ends {
+            // With small pages an end lies anywhere, and the index knows only granules.
+            return Some((end.granule, end.granule?.checkpoint()));
+        }
         Some((end.granule, end.name.filter(|_| hybrid && end.rest.is_empty())?.checkpoint()))
     }
 
@@ -305,14 +336,22 @@ impl Mirror {
                 return;
             }
             for name in node.granules.iter().rev() {
-                let Entry::Occupied(mut nodes) = self.told.entry(*name) else { continue };
-                *nodes.get_mut() -= 1;
-                if *nodes.get() == 0 {
-                    nodes.remove();
-                    self.changes.push(GuestEvent::Evicted(*name));
-                }
+                Self::untell(&mut self.told, &mut self.changes, *name);
             }
             at = node.parent;
+        }
+    }
+
+    fn untell(
+        told: &mut HashMap<PrefixHash, u32>,
+        changes: &mut Vec<GuestEvent>,
+        name: PrefixHash,
+    ) {
+        let Entry::Occupied(mut nodes) = told.entry(name) else { return };
+        *nodes.get_mut() -= 1;
+        if *nodes.get() == 0 {
+            nodes.remove();
+            changes.push(GuestEvent::Evicted(name));
         }
     }
 

@@ -21,6 +21,10 @@ fn key() -> Arc<RoutingKey> {
     Arc::new(RoutingKey::derive(&namespace, &[3; 32]))
 }
 
+fn ours() -> Owner {
+    (key(), Vec::new())
+}
+
 fn granules(tokens: impl IntoIterator<Item = u32>) -> Vec<PrefixHash> {
     let tokens: Vec<Token> = tokens.into_iter().map(Token).collect();
     key().chain(&[], &tokens).chunks_exact(4).map(|names| names[3]).collect()
@@ -50,11 +54,11 @@ fn parse(events: &serde_json::Value) -> Result<Vec<Event>, String> {
 
 #[test]
 fn recorded_events_name_the_granules_of_a_known_salt_only() {
-    let mut mirror = Mirror::new(true);
+    let mut mirror = Mirror::new(true, false);
     let mut apply = |payload| {
-        let ours =
-            |stored: &Stored| (stored.origin == Origin::Salts(vec!["tenantA".into()])).then(key);
-        mirror.apply(&Batch::parse(payload).unwrap(), ours).unwrap()
+        let owner =
+            |stored: &Stored| (stored.origin == Origin::Salts(vec!["tenantA".into()])).then(ours);
+        mirror.apply(&Batch::parse(payload).unwrap(), owner).unwrap()
     };
     assert_eq!(apply(recorded!("stored")), []);
     assert_eq!(apply(recorded!("stored_with_parent")), []);
@@ -65,7 +69,10 @@ fn recorded_events_name_the_granules_of_a_known_salt_only() {
     );
     assert_eq!(apply(recorded!("cleared_then_stored")), [GuestEvent::Evicted(names[0])]);
     let removed = Batch::parse(recorded!("removed_and_stored")).unwrap().events;
-    assert_eq!(removed[0], Event::Removed { group: 0, hashes: vec![3740948795058251814] });
+    assert_eq!(
+        removed[0],
+        Event::Removed { group: 0, hashes: vec![3740948795058251814], on_host: false }
+    );
 }
 
 #[test]
@@ -80,11 +87,19 @@ fn every_form_of_an_event_says_the_same() {
         ),
     ] {
         let (hashes, parent, tokens) = (vec![7], Some(u64::MAX), vec![Token(4), Token(5)]);
-        let stored =
-            Stored { hashes, parent, tokens, block_tokens: 2, group: 0, reach: u32::MAX, origin };
+        let stored = Stored {
+            hashes,
+            parent,
+            tokens,
+            block_tokens: 2,
+            group: 0,
+            reach: u32::MAX,
+            origin,
+            on_host: false,
+        };
         assert_eq!(parse(&json!([event])), Ok(vec![Event::Stored(stored)]));
     }
-    let others = json!([["BlockRemoved", [7], "CPU"], {"type": "BlockRemoved", "block_hashes": [7], "medium": "CPU_PINNED"}, {"type": "New"}, ["AllBlocksCleared"]]);
+    let others = json!([["BlockRemoved", [7], "CPU"], {"type": "BlockRemoved", "block_hashes": [7], "medium": "GPU", "ownership": "store"}, {"type": "New"}, ["AllBlocksCleared"]]);
     assert_eq!(parse(&others), Ok(vec![Event::Cleared]));
     assert!(parse(&json!([{"type": "BlockStored", "block_hashes": "no"}])).is_err());
 }
@@ -116,10 +131,10 @@ proptest! {
         reaches in prop::sample::select(vec![vec![u32::MAX], vec![u32::MAX, 1], vec![100, u32::MAX]]),
         steps in prop::collection::vec((prop::collection::vec(0..2u8, 1..7), any::<u8>(), 0..3u8), 1..40),
     ) {
-        let (mut mirror, mut told) = (Mirror::new(true), BTreeSet::new());
+        let (mut mirror, mut told) = (Mirror::new(true, false), BTreeSet::new());
         let mut held: BTreeMap<(usize, Vec<u8>), u32> = BTreeMap::new();
         let mut apply = |events, held: &BTreeMap<(usize, Vec<u8>), u32>| {
-            for change in mirror.apply(&Batch { time: 0.0, events }, |_| Some(key())).unwrap() {
+            for change in mirror.apply(&Batch { time: 0.0, events }, |_| Some(ours())).unwrap() {
                 match change {
                     GuestEvent::Cached { parent, names } => {
                         assert!(parent.is_none_or(|parent| told.contains(&parent)));
@@ -146,7 +161,7 @@ proptest! {
             let block = held.keys().nth(at % held.len().max(1))?.clone();
             let copies = held.remove(&block)?;
             held.extend((copies > 1).then(|| (block.clone(), copies - 1)));
-            Some(Event::Removed { group: block.0 as u32, hashes: vec![hash(&block.1)] })
+            Some(Event::Removed { group: block.0 as u32, hashes: vec![hash(&block.1)], on_host: false })
         };
         for (path, pick, kind) in steps {
             if kind == 0 {
@@ -170,6 +185,7 @@ proptest! {
                     group: group as u32,
                     reach: *reach,
                     origin: Origin::Untold,
+                    on_host: false,
                 })
             });
             apply(events.collect(), &held);
@@ -181,6 +197,86 @@ proptest! {
     }
 }
 
+/// The changes that SGLang's events make; the tokens of block `n` are `64 n` and on.
+fn sglang(
+    mirror: &mut Mirror,
+    kind: &str,
+    blocks: std::ops::Range<u32>,
+    medium: &str,
+) -> Vec<GuestEvent> {
+    let event = json!({
+        "type": kind,
+        "block_hashes": blocks.clone().collect::<Vec<_>>(),
+        "parent_block_hash": blocks.start.checked_sub(1),
+        "token_ids": (blocks.start * 64..blocks.end * 64).collect::<Vec<_>>(),
+        "block_size": 64,
+        "medium": medium,
+    });
+    mirror
+        .apply(&Batch { time: 0.0, events: parse(&json!([event])).unwrap() }, |_| Some(ours()))
+        .unwrap()
+}
+
+#[test]
+fn a_block_of_sglang_counts_until_it_has_left_the_gpu_and_the_host() {
+    let mut mirror = Mirror::new(false, false);
+    for medium in ["GPU", "GPU", "CPU_PINNED"] {
+        sglang(&mut mirror, "BlockStored", 0..1, medium);
+    }
+    assert_eq!(sglang(&mut mirror, "BlockRemoved", 0..1, "GPU"), []);
+    let evicted = GuestEvent::Evicted(granules(0..64)[0]);
+    assert_eq!(sglang(&mut mirror, "BlockRemoved", 0..1, "CPU_PINNED"), [evicted]);
+}
+
+#[test]
+fn a_hybrid_model_of_sglang_is_credited_only_at_the_end_of_a_sequence() {
+    let (mut mirror, names) = (Mirror::new(false, true), granules(0..256));
+    let checkpoints =
+        |mirror: &Mirror| names.iter().map(|it| mirror.holds(&it.checkpoint())).collect::<Vec<_>>();
+    sglang(&mut mirror, "BlockStored", 0..2, "GPU");
+    assert_eq!(checkpoints(&mirror), [false, true, false, false]);
+    sglang(&mut mirror, "BlockStored", 2..4, "GPU");
+    assert_eq!(checkpoints(&mirror), [false, false, false, true]);
+    assert!(names.iter().all(|name| mirror.holds(name)));
+    sglang(&mut mirror, "BlockRemoved", 2..4, "GPU");
+    assert_eq!(checkpoints(&mirror), [false; 4], "the state before them may be gone");
+    sglang(&mut mirror, "BlockRemoved", 0..2, "GPU");
+    assert!(mirror.is_empty());
+}
+
+#[test]
+fn polled_events_leave_out_partial_blocks_and_those_before_a_gap() {
+    let block = |hash: serde_json::Value, tokens: &[u32]| json!({"block_hash": hash, "tokens": tokens.iter().map(|id| json!({"token_id": id})).collect::<Vec<_>>()});
+    let stored = |id: u64, rank: u32, blocks: serde_json::Value| json!({"event_id": id, "attention_dp_rank": rank, "data": {"type": "stored", "parent_hash": null, "blocks": blocks}});
+    let mut reader = polled::Reader::default();
+    let mut read = |events: serde_json::Value| {
+        let (batch, has_gap) = reader.read(events.to_string().as_bytes(), 2).unwrap();
+        let tokens = |event| if let Event::Stored(it) = event { it.tokens.len() } else { 0 };
+        (batch.events.into_iter().map(tokens).collect::<Vec<_>>(), has_gap)
+    };
+    let blocks = json!([
+        block(json!(u64::MAX), &[1, 2]),
+        block(json!("ab"), &[3, 4]),
+        block(json!(3), &[5])
+    ]);
+    let updated = json!({"event_id": 6, "data": {"type": "updated", "block_hash": 1}});
+    assert_eq!(
+        read(json!([stored(5, 0, blocks.clone()), stored(0, 1, blocks.clone()), updated])),
+        (vec![4, 4], false)
+    );
+    assert_eq!(read(json!([stored(7, 0, blocks.clone()), stored(9, 0, blocks)])), (vec![4], true));
+}
+
+#[test]
+fn fuzz_polled_events() {
+    bolero::check!().for_each(|bytes: &[u8]| {
+        let json = [br#"[{"event_id":1,"data":{"type":"stored","#, bytes, b"}}]"].concat();
+        if let Ok((batch, _)) = polled::Reader::default().read(&json, 1) {
+            Mirror::new(true, false).apply(&batch, |_| Some(ours()));
+        }
+    });
+}
+
 #[test]
 fn fuzz_batches() {
     let batches = [
@@ -190,7 +286,7 @@ fn fuzz_batches() {
     ];
     bolero::check!().for_each(|bytes: &[u8]| {
         let _ = Batch::parse(bytes);
-        let mut mirror = Mirror::new(true);
+        let mut mirror = Mirror::new(true, false);
         for batch in batches {
             let mut changed = batch.to_vec();
             for change in bytes.chunks_exact(3).take(3) {
@@ -198,7 +294,7 @@ fn fuzz_batches() {
                     change[2];
             }
             if Batch::parse(&changed)
-                .is_ok_and(|batch| mirror.apply(&batch, |_| Some(key())).is_none())
+                .is_ok_and(|batch| mirror.apply(&batch, |_| Some(ours())).is_none())
             {
                 mirror.clear();
             }

@@ -1,0 +1,95 @@
+//! llama.cpp's server, through its own route: the one for OpenAI's API leaves control tokens out.
+
+use super::{
+    Call, Dialect, LLAMA_CPP, Request, Takes, add, count, grammar, items, llama_cpp_sampling,
+    openai, plain, text, tokens,
+};
+use crate::guest::reply::{self, Error, Reply};
+use crate::guest::server::{LOAD_WITHIN, Server, ServerError, Watch, number};
+use protocol::prompt::Refusal;
+use reqwest::Url;
+use serde_json::{Value, json};
+
+const COMPLETION: &str = "/completion";
+
+/// With this it fails all running requests when slots that share one cache have filled it.
+pub(in crate::guest) const CACHE_FULL: &str = "Context size has been exceeded";
+
+pub(in crate::guest) struct LlamaCpp;
+
+/// The route for a model's facts. A router of several models loads it for that.
+fn props(mut url: Url, model: &str) -> String {
+    url.query_pairs_mut().append_pair("model", model);
+    format!("/props?{}", url.query().unwrap_or_default())
+}
+
+fn facts(props: &Value, _: &str) -> Value {
+    let [path, template, end, slots] =
+        ["model_path", "chat_template", "eos_token", "total_slots"].map(|name| &props[name]);
+    json!([path, template, end, slots, props["default_generation_settings"]["n_ctx"]])
+}
+
+pub(in crate::guest) async fn examine(server: &mut Server) -> Result<(), ServerError> {
+    let path = props(server.endpoint.url.clone(), &server.model);
+    let props = server.endpoint.json(server.endpoint.get(&path).timeout(LOAD_WITHIN)).await?;
+    server.sources.splice(0..0, text(&props["model_path"]));
+    server.version = text(&props["build_info"]);
+    // Without --jinja it may be the name of a template that is built in.
+    server.template = text(&props["chat_template"]).filter(|source| source.contains('{'));
+    server.context = number(&props["default_generation_settings"]["n_ctx"]);
+    server.max_batch = number(&props["total_slots"]);
+    server.kv_tokens = server.context.saturating_mul(server.max_batch);
+    server.watch = Watch::new(format!("{path}&autoload=false"), facts, &props, &server.model);
+    server.quirks.may_share_slots = true;
+    server.speaks(LlamaCpp, Takes::Tokens);
+    Ok(())
+}
+
+impl Dialect for LlamaCpp {
+    fn probe(&self, model: &str) -> (&'static str, Value) {
+        (COMPLETION, json!({"model": model, "prompt": "Hi", "n_predict": 0}))
+    }
+
+    fn for_messages(&self) -> Box<dyn Dialect> {
+        openai::messages(Some(LLAMA_CPP))
+    }
+
+    fn request(&self, call: &Call<'_>) -> Result<Request, Refusal> {
+        plain(call.job)?;
+        let mut body = llama_cpp_sampling(call);
+        add(
+            &mut body,
+            [
+                ("model", Some(call.model.into())),
+                ("n_predict", Some(call.max_tokens.into())),
+                // In the order of the other engines, and without those that its flags or the file add.
+                ("samplers", Some(json!(["penalties", "temperature", "top_k", "top_p", "min_p"]))),
+                ("mirostat", Some(0.into())),
+                ("json_schema", grammar::schema_only(call.job)?),
+            ],
+        );
+        // The node leaves at the stop token, before the last event tells what was cached.
+        for flag in ["stream", "return_tokens", "timings_per_token"] {
+            body[flag] = true.into();
+        }
+        Ok(Request::new(COMPLETION, body, Some("prompt")))
+    }
+
+    fn read(&self, data: &str, reply: &mut Reply) -> Result<(), Error> {
+        let event = &reply::event(data)?;
+        let seen = reply.output_tokens.unwrap_or(0);
+        let total = count(&event["tokens_predicted"]).unwrap_or(seen).max(seen);
+        match items(&event["tokens"]) {
+            // Of the tokens that make up one character, it tells only the last.
+            ids if ids.len() == (total - seen) as usize => reply.tokens.extend(tokens(ids)?),
+            _ => reply.text(event["content"].as_str().unwrap_or_default()),
+        }
+        reply.output_tokens = Some(total);
+        reply.cached_tokens = count(&event["timings"]["cache_n"]).or(reply.cached_tokens);
+        if event["stop"] == true {
+            let is_cut = event["stop_type"] == "limit";
+            reply.reason = Some(if is_cut { "length" } else { "stop" }.into());
+        }
+        Ok(())
+    }
+}
