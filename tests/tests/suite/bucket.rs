@@ -120,6 +120,37 @@ async fn so_do_blocks_on_an_s3_server_and_missing_rights_are_named() {
 }
 
 #[tokio::test]
+async fn so_do_blocks_on_azures_emulator() {
+    /// In Base64.
+    const KEY: &str = "b25seS1mb3ItdGhpcy10ZXN0";
+    const MAKE_CONTAINER: &str = r#"
+        const [url, key] = process.argv.slice(1);
+        const headers = {"x-ms-date": new Date().toUTCString(), "x-ms-version": "2023-11-03"};
+        const lines = ["PUT", ...Array(11).fill(""), ...Object.entries(headers).map(it => it.join(":"))];
+        const signed = [...lines, "/tester/tester/blocks", "restype:container"].join("\n");
+        const hmac = require("crypto").createHmac("sha256", Buffer.from(key, "base64")).update(signed);
+        headers.authorization = `SharedKey tester:${hmac.digest("base64")}`;
+        fetch(`${url}/blocks?restype=container`, {method: "PUT", headers}).then(it => process.exit(+!it.ok));"#;
+    let Some(program) = skip::unless_program("azurite-blob") else { return };
+    let (bench, (port, _)) = (Bench::new(), ports());
+    let _server = tokio::process::Command::new(program)
+        .args(["--blobHost", "127.0.0.1", "--blobPort", &port.to_string(), "--silent"])
+        .args(["--inMemoryPersistence", "--disableTelemetry", "--skipApiVersionCheck"])
+        .env("AZURITE_ACCOUNTS", format!("tester:{KEY}"))
+        .current_dir(bench.path(""))
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let url = format!("http://127.0.0.1:{port}/tester");
+    eventually("azurite is ready", async || http().get(&url).send().await.ok()).await;
+    let made = std::process::Command::new("node").args(["-e", MAKE_CONTAINER, &url, KEY]).status();
+    assert!(made.unwrap().success());
+    let options = format!("account_name = \"tester\", account_key = {KEY:?}, endpoint = {url:?}");
+    let bucket = format!("url = \"az://blocks/kv\"\noptions = {{ {options} }}");
+    outlives_all_nodes_but_not_a_purge(&bench, &bucket).await;
+}
+
+#[tokio::test]
 async fn a_purge_leaves_the_objects_that_another_session_sent_too() {
     let (bench, head) = (Bench::new(), text(1, 1500));
     let bucket = format!("url = {:?}", bench.path("bucket"));
