@@ -1,4 +1,4 @@
-"""Nodes that each start a real vLLM on the CPU, with a tiny model."""
+"""Nodes that each start a real vLLM or SGLang on the CPU, with a tiny model."""
 
 import json
 import os
@@ -13,8 +13,9 @@ from pathlib import Path
 from servers import ask, free_port, running, send
 
 FIXTURES = Path(__file__).resolve().parents[1] / "fixtures"
-FLAGS = "--enforce-eager --max-model-len 4096 --max-num-seqs 8 --max-num-batched-tokens 512"
-FLAGS += " --kv-cache-memory-bytes 134217728 --worker-extension-cls probe.Extension"
+VLLM_FLAGS = "--enforce-eager --max-model-len 4096 --max-num-seqs 8 --max-num-batched-tokens 512"
+VLLM_FLAGS += " --kv-cache-memory-bytes 134217728 --worker-extension-cls probe.Extension"
+FLAGS = {"vllm": VLLM_FLAGS, "sglang": "--context-length 4096 --max-running-requests 8 --chunked-prefill-size 512"}
 VARIABLES = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "TORCHDYNAMO_DISABLE": "1"}
 # Without cached bytecode, each of its processes takes twice as long to start.
 VARIABLES |= {"PYTHONDONTWRITEBYTECODE": ""}
@@ -80,7 +81,7 @@ class Node:
 
 
 @contextmanager
-def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), variables=(), engines=()):
+def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), variables=(), engines=(), kind="vllm"):
     """They fetch whatever they can. `config` has further sections; the last three add flags, variables and keys to each engine."""
     with tempfile.TemporaryDirectory() as temporary, ExitStack() as stack:
         all, first, waits = [Node(Path(temporary) / str(at)) for at in range(count)], free_port(), []
@@ -89,8 +90,8 @@ def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), 
             env = VARIABLES | {"PYTHONPATH": str(FIXTURES / "vllm_probe"), "PROBE_FAULT": str(node.fault)} | dict(more)
             env = ", ".join(f"{name} = {json.dumps(value)}" for name, value in env.items())
             (node.folder / "node.toml").write_text(
-                f'[engine]\nkind = "vllm"\nmodel = "{path}"\nserved_name = "m"\n{keys}\n'
-                f'server.command = ["{vllm}"]\nserver.args = {json.dumps(f"{FLAGS} {flags} {own}".split())}\n'
+                f'[engine]\nkind = "{kind}"\nmodel = "{path}"\nserved_name = "m"\n{keys}\n'
+                f'server.command = ["{vllm}"]\nserver.args = {json.dumps(f"{FLAGS[kind]} {flags} {own}".split())}\n'
                 f"server.env = {{ {env} }}\n[dram]\nmib = {dram_mib}\n[nvme]\nmib = 0\n"
                 f"[placement]\nassume_prefill_tokens_s = 50.0\nassume_bandwidth_mb_s = 1000.0\n{config}"
             )

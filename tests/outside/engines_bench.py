@@ -1,8 +1,9 @@
-"""What a node saves and costs before vLLM. usage: vllm_bench.py DYNAMO_NODE [CACHE VLLM]
+"""What a node saves and costs before an engine. usage: engines_bench.py DYNAMO_NODE CACHE PART...
 
-Of two nodes with a vLLM each, one computes a long prompt and the other loads it, alone and beside a running answer. The
-latency that a node adds is measured before a server that answers at once, because vLLM's own varies by far more.
-Without VLLM only that is measured.
+vllm, sglang: of two nodes with that engine each, one computes a long prompt and the other loads it, alone and beside a running
+answer. The variables DYNAMO_TEST_VLLM and DYNAMO_TEST_SGLANG name the commands.
+latency: what a node adds before a server that answers at once, because a real one's own varies by far more.
+cpu: the CPU time for each token, beside SGLang's router.
 """
 
 import json
@@ -18,6 +19,7 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import mean, median
 
+import token_cpu
 import vllm_pair
 from servers import free_port, running, send
 from vllm_pair import tokens, until
@@ -55,9 +57,10 @@ def beside_an_answer(node, work):
     return [b - a for a, b in gaps if b < began], [b - a for a, b in gaps if began < b < ended][:-1]
 
 
-def loads(name, path):
-    flags = "--dtype float32 --kv-cache-memory-bytes 1000000000"
-    with vllm_pair.nodes(NODE, sys.argv[3], path, flags, dram_mib=2048) as (first, second):
+def loads(kind, name, path):
+    flags = "--dtype float32 --kv-cache-memory-bytes 1000000000" if kind == "vllm" else "--max-total-tokens 16384"
+    command = os.environ[f"DYNAMO_TEST_{kind.upper()}"]
+    with vllm_pair.nodes(NODE, command, path, flags, dram_mib=2048, kind=kind) as (first, second):
         computed, loaded, alone, beside = [], [], [], []
         for number in range(2 * ROUNDS):
             prompt = tokens(LONG + 16)
@@ -74,7 +77,7 @@ def loads(name, path):
                 loaded.append(ended - began)
         figures = [node.engine()["connector"] for node in (first, second)]
     size, block, checkpoint = (figures[0][key] for key in ("block_tokens", "block_bytes", "checkpoint_bytes"))
-    print(f"\n{name}, a prefix of {LONG} tokens")
+    print(f"\n{kind}, {name}, a prefix of {LONG} tokens")
     print(f"TTFT computed {median(computed) * 1e3:.0f} ms, from the peer {median(loaded) * 1e3:.0f} ms:", end=" ")
     print(f"{median(computed) / median(loaded):.1f} times sooner")
     print(f"ITL alone {mean(alone) * 1e3:.1f} ms, beside the load {mean(beside) * 1e3:.1f} ms:", end=" ")
@@ -94,8 +97,8 @@ def copies(figures):
     plain = median(times[64:])
     print(f"\nOne block of {size} bytes on one thread; memcpy takes {plain * 1e6:.0f} us")
     for name, blocks, seconds in [
-        ("load, in vLLM", "loaded_blocks", "load_s"),
-        ("save, in vLLM", "saved_blocks", "save_s"),
+        ("load, in the engine", "loaded_blocks", "load_s"),
+        ("save, in the engine", "saved_blocks", "save_s"),
         ("copy and hash, in node", "copied_blocks", "copy_s"),
     ]:
         each = sum(it[seconds] for it in figures) / sum(it[blocks] for it in figures)
@@ -171,8 +174,14 @@ def latency(folder):
         print(f"{name:24}", *(f"{it * 1e6:7.0f}" for it in (direct, through, through - direct)))
 
 
-if sys.argv[2:]:
-    loads("SmolLM2-135M", MODEL)
-    loads("A Gemma 3 with random weights", vllm_pair.model(sys.argv[3], Path(sys.argv[2]) / "models", "gemma3-60m"))
-with tempfile.TemporaryDirectory() as temporary:
-    latency(Path(temporary))
+for part in sys.argv[3:]:
+    with tempfile.TemporaryDirectory() as temporary:
+        if part == "latency":
+            latency(Path(temporary))
+        elif part == "cpu":
+            token_cpu.compare(NODE, MODEL, Path(os.environ["DYNAMO_TEST_SGLANG"]).with_name("python"), Path(temporary))
+        else:
+            loads(part, "SmolLM2-135M", MODEL)
+    if part == "vllm":
+        gemma = vllm_pair.model(os.environ["DYNAMO_TEST_VLLM"], Path(sys.argv[2]) / "models", "gemma3-60m")
+        loads(part, "a Gemma 3 with random weights", gemma)
