@@ -167,6 +167,7 @@ impl Meter {
             StreamItem::Started(it) => {
                 self.counts = [1, it.prompt.cached().into(), it.prompt.computed.into(), 0];
             }
+            StreamItem::Resumed(it) => return self.streamed = it.kept.into(),
             StreamItem::Tokens(tokens) => {
                 self.streamed += tokens.len() as u64;
                 self.counts[3] = self.streamed.div_ceil(self.scale.into());

@@ -165,7 +165,9 @@ pub struct HeldBlocks {
 pub struct Resumed {
     /// Why the answer left its last place.
     pub cause: Cause,
-    /// Its prompt includes the answer so far.
+    /// Tokens of the answer so far that it goes on from: all, or none.
+    pub kept: u32,
+    /// Its prompt includes them.
     pub started: Started,
     /// How the place was chosen, in words for people.
     pub outcome: String,

@@ -4,6 +4,7 @@
 mod cache;
 mod connector;
 mod dialect;
+mod endpoint;
 mod events;
 mod health;
 mod job;
@@ -14,9 +15,11 @@ mod reply;
 mod server;
 #[cfg(test)]
 mod tests;
+mod trouble;
 
+pub use endpoint::{Endpoint, ServerError};
 pub use launch::{GuestKind, Launch, Launcher, Opened, Place, Settings};
-pub use server::{Endpoint, Server, ServerError};
+pub use server::Server;
 
 use crate::api::{Engine, Health, Job};
 use crate::meter::Meter;
@@ -154,10 +157,12 @@ impl Shared {
         if self.server.takes == Takes::Messages { Conversation::BYTES_PER_TOKEN } else { 1 }
     }
 
-    /// The server's slots have turned out to share one context.
-    fn share_slots(&self) {
-        let (context, state) = (self.server.context, &mut *lock(&self.state));
-        let tokens = u64::from(context) * u64::from(self.scale());
+    /// The server's slots have turned out to share one context, and a job that was admitted under this
+    /// limit found it full. If that limit allowed for it already, the estimates of tokens are too low.
+    fn share_slots(&self, limit: Option<u64>) {
+        let (context, state) = (u64::from(self.server.context), &mut *lock(&self.state));
+        let most = context * u64::from(self.scale());
+        let tokens = limit.filter(|it| *it <= most).map_or(most, |it| (it / 2).max(context));
         if state.tokens_max.is_none_or(|known| known > tokens) {
             tracing::info!(
                 "the server's slots share {context} tokens, so requests now wait for room; set \

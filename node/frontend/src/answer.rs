@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 /// What comes next.
 #[derive(Debug)]
 pub(crate) enum Next {
-    /// Prefill is done; comes before every piece.
+    /// Prefill is done; comes before every piece. An answer that is not streamed may begin again.
     Began(Usage),
     Piece(Piece),
     /// The end, with the answer's `nvext`.
@@ -193,6 +193,10 @@ impl Answer {
             self.told.ttft = Some(self.elapsed());
         }
         if let StreamItem::Resumed(resumed) = &item {
+            if resumed.kept == 0 && self.translator.usage().output > 0 {
+                self.translator.restart();
+                self.began = false;
+            }
             self.told.resumed(resumed, self.translator.usage().output);
         }
         match item {

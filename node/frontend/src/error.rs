@@ -71,7 +71,8 @@ pub(crate) struct ApiError {
 const PROMPT: &str = "messages";
 
 /// What a client is told whose node was killed, restarted or left.
-const LOST: &str = "the node serving this request was lost, has restarted or is leaving; try again";
+const LOST: &str =
+    "the node or engine serving this request was lost, has restarted or is leaving; try again";
 
 impl ApiError {
     pub(crate) fn new(kind: Kind, message: impl Into<String>) -> Self {

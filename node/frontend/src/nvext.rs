@@ -264,7 +264,7 @@ fn cached_tokens(PromptSources { gpu, dram, nvme, peer, .. }: PromptSources) -> 
 impl Told {
     /// The answer goes on in another attempt after so many tokens.
     pub(crate) fn resumed(&mut self, resumed: &Resumed, tokens: u32) {
-        let Resumed { cause, started, outcome } = resumed;
+        let Resumed { cause, started, outcome, .. } = resumed;
         let from = std::mem::replace(&mut self.serving_node, started.serving_node.to_string());
         self.outcome.clone_from(outcome);
         self.resumed.push(json!({

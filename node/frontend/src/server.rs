@@ -496,7 +496,7 @@ async fn collect(answer: &mut Answer) -> Result<(Vec<Piece>, Ending, Option<Valu
     let mut pieces = Vec::new();
     loop {
         match answer.next().await {
-            Next::Began(_) => {}
+            Next::Began(_) => pieces.clear(),
             Next::Piece(piece) => pieces.push(piece),
             Next::Ended(ending, nvext) => return Ok((pieces, ending, nvext)),
             Next::Failed(refusal, _) => return Err(refusal.into()),

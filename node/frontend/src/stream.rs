@@ -119,19 +119,25 @@ pub(crate) struct Translator {
 }
 
 impl Translator {
-    pub(crate) fn new(tokenizer: &Tokenizer, mut shape: Shape) -> Self {
-        let opening = std::mem::take(&mut shape.opening);
-        let tools = std::mem::take(&mut shape.tools);
+    pub(crate) fn new(tokenizer: &Tokenizer, shape: Shape) -> Self {
+        let (tools, opening) = (shape.tools.clone(), shape.opening.clone());
         Self {
             tokenizer: tokenizer.clone(),
             decoder: Some(tokenizer.decode_stream()),
-            stop: StopScanner::new(std::mem::take(&mut shape.stop)),
+            stop: StopScanner::new(shape.stop.clone()),
             markup: Markup::new(shape.format, tools, shape.parallel_calls, opening),
             usage: Usage { prompt: shape.prompt_tokens, ..Usage::default() },
             aligner: None,
             shape,
             tokens: Vec::new(),
         }
+    }
+
+    /// Forgets the answer so far.
+    pub(crate) fn restart(&mut self) {
+        let sources = self.usage.sources;
+        *self = Self::new(&self.tokenizer, self.shape.clone());
+        self.usage.sources = sources;
     }
 
     /// Counts so far.

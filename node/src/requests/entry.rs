@@ -73,7 +73,8 @@ impl Requests {
         let (namespace, _) = self.local.catalog.routing(&prompt.model).ok_or_else(no_target)?;
         let needs = self.config.load().placement.needs(want.class.as_deref(), want.needs);
         let needs = needs.map_err(Refusal::Unsupported)?;
-        let mut route = Route { only: want.target, needs, ..self.route_within(&namespace, prompt) };
+        let (only, may_restart) = (want.target, !want.stream);
+        let mut route = Route { only, needs, may_restart, ..self.route_within(&namespace, prompt) };
         if let Some(policy) = self.python.load_full().filter(|_| route.only.is_none()) {
             let now = self.local.clock.now();
             let question = self.local.context.price(prompt, &route, &[], now).question(prompt, now);

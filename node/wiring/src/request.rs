@@ -44,12 +44,15 @@ pub struct Route {
     pub chosen: Option<Target>,
     /// Its prefill may run on another engine than its decode.
     pub may_split: bool,
+    /// Its client sees only the whole answer, so that can begin again.
+    pub may_restart: bool,
 }
 
 impl Route {
     /// Anywhere.
     pub fn new(routing: [u8; 32], key: RoutingKey) -> Self {
-        Self { routing, key, only: None, needs: Needs::default(), chosen: None, may_split: true }
+        let needs = Needs::default();
+        Self { routing, key, only: None, needs, chosen: None, may_split: true, may_restart: false }
     }
 }
 

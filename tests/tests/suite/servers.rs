@@ -204,6 +204,25 @@ async fn requests_that_outgrow_the_cache_that_llama_cpps_slots_share_wait_for_ea
 }
 
 #[tokio::test]
+async fn answers_to_messages_that_outgrow_that_cache_begin_again() {
+    let (bench, path) = written(&Script { template: "", ..TALKER });
+    let template = bench.file("t.jinja", "{% for m in messages %}{{ m.content }}{% endfor %}");
+    let flags = ["-m", &path, "-c", "2048", "--chat-template-file", &template];
+    let Some(server) = Real::llama_cpp(ports().0, &flags).await else { return };
+    std::fs::remove_file(&path).unwrap();
+    let cluster = Cluster::mixed(vec![server.node("")]).await;
+    let ask = async |letter: &str| {
+        let body = body(&cluster, &format!("{}3", letter.repeat(700)), 600, false);
+        cluster.post(0, "/v1/chat/completions", &body).await.1
+    };
+    for answer in join_all(["a", "b", "c", "d"].map(ask)).await {
+        let text = answer["choices"][0]["message"]["content"].as_str().map(str::trim);
+        assert_eq!(text, Some(" ping pong".repeat(300).trim()), "{answer}");
+        assert_eq!(answer["usage"]["completion_tokens"], 600);
+    }
+}
+
+#[tokio::test]
 async fn ollamas_default_context_is_named_and_can_be_raised_to_the_models() {
     let (bench, _) = written(&TALKER);
     let Some(server) = Real::ollama(&bench, "").await else { return };

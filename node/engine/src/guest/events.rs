@@ -10,7 +10,7 @@ mod zmtp;
 pub(super) use batch::{Batch, Origin, Stored};
 pub(super) use mirror::{Mirror, Owner};
 
-use super::server::Endpoint;
+use super::endpoint::Endpoint;
 use super::{Shared, lock};
 use futures::future::join_all;
 use protocol::op::EngineEvent;

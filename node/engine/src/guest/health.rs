@@ -1,8 +1,8 @@
 //! Watches a guest: its process, its health route, and whether its answers move.
 
 use super::dialect::Takes;
+use super::endpoint::{cause, text};
 use super::process::Process;
-use super::server::{cause, text};
 use super::{Server, Shared, lock};
 use crate::api::Health;
 use protocol::event::EngineLoad;

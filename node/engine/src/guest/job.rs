@@ -2,11 +2,12 @@
 
 use super::cache::Placement;
 use super::connector::LoanId;
-use super::dialect::{Call, Takes, chat, llama_cpp};
+use super::dialect::{Call, Takes, chat};
+use super::endpoint;
 use super::health::CHANGED;
 use super::nixl::{self, Handoff};
 use super::reply::{self, Reply};
-use super::server::{self, cause};
+use super::trouble::Trouble;
 use super::{Server, Shared, lock};
 use crate::api::{Health, Job};
 use crate::meter::Step;
@@ -32,32 +33,6 @@ const ERROR_WITHIN: Duration = Duration::from_secs(10);
 
 /// A server that fails at every request says so within this time.
 const BLAME_WITHIN: Duration = Duration::from_secs(2);
-/// Words of errors about a prompt that is too long.
-const TOO_LONG: [&str; 5] =
-    ["context length", "context size", "maximum model length", "max_seq_len", "max_num_tokens"];
-
-/// Why a job ends without an answer.
-enum Trouble {
-    Refused(Refusal),
-    /// The server may have crashed over it. If it lives, this is said.
-    Broke(Refusal),
-    /// The server's cache has no room for all that it runs.
-    Full,
-}
-
-/// The two largest numbers in a server's error are what the request needs, and the limit.
-fn too_long(message: &str) -> Option<Refusal> {
-    let numbers = message.split(|c: char| !c.is_ascii_digit()).filter_map(|it| it.parse().ok());
-    let mut numbers: std::collections::BTreeSet<u32> = numbers.collect();
-    let (tokens, limit) = numbers.pop_last().zip(numbers.pop_last())?;
-    Some(Refusal::TooLong { tokens, limit })
-}
-
-fn broke(error: &reqwest::Error) -> Trouble {
-    tracing::info!(cause = cause(error), "the connection to the engine's server broke");
-    if error.is_connect() { Trouble::Refused(Refusal::Gone) } else { Trouble::Broke(Refusal::Gone) }
-}
-
 /// A job while it counts in the engine's load.
 pub(super) struct Running {
     shared: Arc<Shared>,
@@ -71,6 +46,8 @@ pub(super) struct Running {
     prompt_tokens: u32,
     /// Tokens of the prompt that the server is expected to compute.
     uncached: u32,
+    /// The limit under which it was admitted.
+    tokens_max: Option<u64>,
     sent: Instant,
     first: Option<Instant>,
     /// When its last tokens were passed on.
@@ -92,7 +69,9 @@ impl Running {
         let part = kv.nixl.take().filter(|_| shared.server.nixl && loan.is_some());
         let handoff = part.as_ref().and_then(Handoff::new);
         lock(&shared.state).handoffs.computed += u64::from(part.is_some() && handoff.is_none());
+        let tokens_max = lock(&shared.state).tokens_max;
         let running = Self {
+            tokens_max,
             handoff,
             has_read: false,
             shared,
@@ -158,7 +137,7 @@ impl Running {
 
     /// Ends the attempt as preempted, so that its entry node continues it. Later ones are admitted by their tokens.
     async fn give_way(&mut self) -> Finish {
-        self.shared.share_slots();
+        self.shared.share_slots(self.tokens_max);
         self.start(&Reply::default()).await;
         let (prompt, output_tokens) = (self.with_cached(0, None), self.tokens);
         Finish { reason: FinishReason::ContextFull, prompt, output_tokens }
@@ -240,12 +219,14 @@ impl Running {
         if !self.shared.is_healthy() && matches!(self.shared.check().await, Health::Died { .. }) {
             return Err(Trouble::Refused(Refusal::Gone));
         }
-        let response = request.send().await.map_err(|error| broke(&error))?;
+        let response = request.send().await.map_err(|error| Trouble::broke(&error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        let text = timeout(ERROR_WITHIN, server::text(response)).await;
+        let asked = response.headers().get("retry-after").and_then(|it| it.to_str().ok());
+        let asked = asked.and_then(|seconds| seconds.parse::<u16>().ok());
+        let text = timeout(ERROR_WITHIN, endpoint::text(response)).await;
         let text = text.ok().and_then(Result::ok).unwrap_or_default();
         let Shared { server, .. } = &*self.shared;
         let (message, mut status) =
@@ -256,35 +237,16 @@ impl Running {
         {
             status = 0;
         }
-        Err(self.trouble(reply::Error { message, status }))
+        Err(match (self.trouble(reply::Error { message, status }), asked) {
+            (Trouble::Refused(Refusal::Busy { .. }), Some(seconds)) => {
+                Trouble::Refused(Refusal::Busy { retry_after: Span::secs(seconds.into()) })
+            }
+            (trouble, _) => trouble,
+        })
     }
 
-    fn trouble(&self, reply::Error { message, status }: reply::Error) -> Trouble {
-        let server = &self.shared.server;
-        let message = server.endpoint.without_key(&message);
-        let is_too_long =
-            matches!(status, 0 | 400) && TOO_LONG.iter().any(|it| message.contains(it));
-        // Without numbers, only a prompt that the node could not count is known to be too long.
-        let estimated = (server.takes == Takes::Messages).then(|| Refusal::TooLong {
-            tokens: self.with_cached(0, None).computed.max(server.context),
-            limit: server.context.saturating_sub(1),
-        });
-        if let Some(refusal) = too_long(&message).or(estimated).filter(|_| is_too_long) {
-            return Trouble::Refused(refusal);
-        }
-        Trouble::Refused(match status {
-            _ if message.contains(llama_cpp::CACHE_FULL) => return Trouble::Full,
-            429 | 503 => Refusal::Busy { retry_after: Span::secs(1) },
-            400 | 422 => {
-                Refusal::Unsupported(format!("the model's server refused the request: {message}"))
-            }
-            0 => return Trouble::Broke(Refusal::Failed(message)),
-            _ => {
-                return Trouble::Broke(Refusal::Failed(format!(
-                    "its server answered {status}: {message}"
-                )));
-            }
-        })
+    fn trouble(&self, error: reply::Error) -> Trouble {
+        Trouble::of(&self.shared.server, error, self.with_cached(0, None).computed)
     }
 
     /// Streams the answer. After a read by NIXL has failed, the prompt is sent again to be computed.
@@ -323,7 +285,7 @@ impl Running {
             };
             let late =
                 |_| Trouble::Broke(Refusal::Failed("its blocks did not come in time".into()));
-            let chunk = chunk.map_err(late)?.map_err(|error| broke(&error))?;
+            let chunk = chunk.map_err(late)?.map_err(|error| Trouble::broke(&error))?;
             let read = reply.push(chunk.as_deref().unwrap_or(b"\n"), &*shared.server.dialect);
             let (tokens, ended) = (std::mem::take(&mut reply.tokens), reply.has_ended());
             if std::mem::take(&mut reply.is_moving) || ended || !tokens.is_empty() {
@@ -461,7 +423,8 @@ impl Running {
         lock(&self.shared.cache).finished(prompt.total() - prompt.gpu, self.sent);
         self.has_stopped = matches!(reason, FinishReason::Stop(_));
         let seen = self.tokens.div_ceil(self.shared.scale()) + u32::from(self.has_stopped);
-        Ok(Finish { reason, prompt, output_tokens: reply.output_tokens.unwrap_or(seen) })
+        let output_tokens = reply.output_tokens.unwrap_or(seen).min(self.job.limits.max_tokens);
+        Ok(Finish { reason, prompt, output_tokens })
     }
 
     fn measure(&self, computed: u32) {

@@ -2,9 +2,10 @@
 
 use super::connector::{self, Listener};
 use super::dialect::{Setup, sglang, vllm};
+use super::endpoint::{Endpoint, ServerError};
 use super::events::Feed;
 use super::process::{self, Process};
-use super::server::{Endpoint, Server, ServerError, template_file};
+use super::server::{Server, template_file};
 use super::{lock, random};
 use protocol::block::{CacheRule, StorageNamespace};
 use protocol::event::INDEX_GRANULE;

@@ -1,7 +1,7 @@
 //! An engine as a child: its own process group and temporary folder, its log in the node's.
 
+use super::endpoint::ServerError;
 use super::lock;
-use super::server::ServerError;
 use protocol::id::EngineId;
 use std::collections::VecDeque;
 use std::io;

@@ -24,6 +24,8 @@ use std::sync::Arc;
 
 /// The request ends with this loss, so that a prompt that kills engines or nodes stops there.
 const LOSSES_MAX: usize = 3;
+/// Times that an answer is begun again because no engine can continue it.
+const RESTARTS_MAX: u8 = 3;
 /// Between two looks at the serving node, at other places, or at a client that does not read.
 const LOOK_EVERY: Span = Span::millis(100);
 /// Looks for a place after a setback: ten seconds, in which an engine or a node can restart.
@@ -124,6 +126,7 @@ pub struct Ask {
     /// The target of each loss.
     losses: Vec<Target>,
     crashes: u8,
+    restarts: u8,
     /// Looks for a place since the last token.
     looks: u32,
     look_at: Time,
@@ -152,6 +155,7 @@ impl Ask {
             failed: Vec::new(),
             losses: Vec::new(),
             crashes: 0,
+            restarts: 0,
             looks: 0,
             look_at: now + LOOK_EVERY,
             blocked_since: None,
@@ -376,9 +380,22 @@ impl Ask {
             Refusal::TooLong { .. } if started => {
                 return self.finish(FinishReason::ContextFull, count(&self.answered), out);
             }
+            Refusal::Unsupported(_) if !self.answered.is_empty() => return self.restart(now, out),
             _ => return self.fail(refusal, out),
         };
         self.set_back(cause, refusal, now, out);
+    }
+
+    /// The engine cannot continue the answer. It begins again if the client has seen none of it; otherwise
+    /// the client learns what interrupted it, which is worth a retry.
+    fn restart(&mut self, now: Time, out: &mut Vec<Out>) {
+        if !self.route.may_restart || self.restarts >= RESTARTS_MAX {
+            return self.fail(self.refusal.clone().unwrap_or(Refusal::Gone), out);
+        }
+        self.restarts += 1;
+        self.close_both(out);
+        self.answered.clear();
+        self.go_on(now, out);
     }
 
     fn item(&mut self, item: StreamItem, now: Time, out: &mut Vec<Out>) {
@@ -393,8 +410,8 @@ impl Ask {
         match item {
             StreamItem::Started(started) => match self.cause.take() {
                 Some(cause) => {
-                    let outcome = attempt.placed.outcome.clone();
-                    pass(StreamItem::Resumed(Box::new(Resumed { cause, started, outcome })));
+                    let (outcome, kept) = (attempt.placed.outcome.clone(), attempt.resumed);
+                    pass(StreamItem::Resumed(Box::new(Resumed { cause, kept, started, outcome })));
                 }
                 None => {
                     self.sources = Some(started.prompt);

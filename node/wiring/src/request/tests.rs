@@ -211,6 +211,28 @@ fn a_lost_stream_goes_on_elsewhere_and_counts_as_one() {
 }
 
 #[test]
+fn an_answer_that_no_engine_can_continue_begins_again_unless_its_client_has_seen_it() {
+    for may_restart in [true, false] {
+        let (mut entry, mut out) = (Entry::new(2), Vec::new());
+        let route = Route { may_restart, ..Route::new([1; 32], key()) };
+        entry.ask = Some(Ask::start(entry.context.clone(), prompt(1), route, entry.now, &mut out));
+        entry.take(out);
+        entry.item(started(PROMPT_TOKENS));
+        entry.item(StreamItem::Tokens(vec![Token(7)]));
+        entry.give(ask::In::Lost);
+        entry.item(StreamItem::Failed(Refusal::Unsupported("the rest of a JSON answer".into())));
+        if !may_restart {
+            assert_eq!(entry.end(), &ServeAnswer::Item(StreamItem::Failed(Refusal::Gone)));
+            continue;
+        }
+        assert_eq!(entry.open.as_ref().map(|it| (it.resumed, &it.prompt)), Some((0, &prompt(1))));
+        entry.item(started(PROMPT_TOKENS));
+        let last = entry.answers.last();
+        assert!(matches!(last, Some(ServeAnswer::Item(StreamItem::Resumed(it))) if it.kept == 0));
+    }
+}
+
+#[test]
 fn the_third_loss_ends_a_request_and_drains_are_no_losses() {
     let mut entry = Entry::streaming(9);
     for _ in 0..4 {

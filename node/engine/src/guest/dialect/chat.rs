@@ -82,10 +82,11 @@ impl Writer {
         });
         let calls = calls.collect::<Vec<_>>().join("\n");
         match self.begun.take() {
-            _ if cut && calls.is_empty() => Ok(calls),
+            None if cut && calls.is_empty() => Ok(calls),
             None => Ok(format!("{}{calls}", self.think(false))),
             Some(begun) => calls.strip_prefix(&begun).map(str::to_owned).ok_or_else(|| {
-                let message = "it ignores a tool_choice that forces a call; use auto".into();
+                let remedy = if cut { "allow more tokens, or use auto" } else { "use auto" };
+                let message = format!("it made no call, although tool_choice forces one; {remedy}");
                 Error { message, status: 400 }
             }),
         }

@@ -4,8 +4,9 @@ use super::{
     Call, Dialect, LLAMA_CPP, Request, Takes, add, count, grammar, items, llama_cpp_sampling,
     openai, plain, text, tokens,
 };
+use crate::guest::endpoint::{LOAD_WITHIN, ServerError};
 use crate::guest::reply::{self, Error, Reply};
-use crate::guest::server::{LOAD_WITHIN, Server, ServerError, Watch, number};
+use crate::guest::server::{Server, Watch, number};
 use protocol::prompt::Refusal;
 use reqwest::Url;
 use serde_json::{Value, json};

@@ -39,9 +39,13 @@ fn message(message: &Value) -> Value {
     message
 }
 
-fn response_format(form: &TextForm) -> Result<Value, Refusal> {
-    let Some(schema) = grammar::text(form) else { return Ok(json!({"type": "json_object"})) };
-    let (strict, schema) = (schema.exact, grammar::schema(Some(schema))?);
+/// llama.cpp ignores `json_object`, so a `known` engine always gets a schema.
+fn response_format(form: &TextForm, known: bool) -> Result<Value, Refusal> {
+    let schema = grammar::text(form);
+    if schema.is_none() && !known {
+        return Ok(json!({"type": "json_object"}));
+    }
+    let (strict, schema) = (schema.is_some_and(|it| it.exact), grammar::schema(schema)?);
     Ok(
         json!({"type": "json_schema", "json_schema": {"name": "answer", "strict": strict, "schema": schema}}),
     )
@@ -66,7 +70,9 @@ impl OpenAi {
             };
         }
         let format = match call.job.constraint.as_ref().map(|it| &it.form) {
-            Some(Form::Text(form) | Form::TextOrCalls(form, _)) => Some(response_format(form)?),
+            Some(Form::Text(form) | Form::TextOrCalls(form, _)) => {
+                Some(response_format(form, self.engine.is_some())?)
+            }
             _ => None,
         };
         let effort =
@@ -141,10 +147,13 @@ impl Dialect for OpenAi {
     fn read(&self, data: &str, reply: &mut Reply) -> Result<(), Error> {
         let event = &reply::event(data)?;
         let choice = &event["choices"][0];
-        let (delta, piece) = (&choice["delta"], |value: &Value| text(value).unwrap_or_default());
+        // Some servers answer a request for a stream with one whole message.
+        let delta = choice.get("delta").unwrap_or(&choice["message"]);
+        let piece = |value: &Value| text(value).unwrap_or_default();
         reply.text(&piece(&choice["text"]));
         let reasoning = text(&delta["reasoning_content"]).unwrap_or(piece(&delta["reasoning"]));
-        let said = reply.chat.say(&reasoning, &piece(&delta["content"]));
+        let said =
+            reply.chat.say(&reasoning, &(piece(&delta["content"]) + &piece(&delta["refusal"])));
         reply.text(&said);
         for call in items(&delta["tool_calls"]) {
             reply.chat.call(call["index"].as_u64(), &call["function"])?;

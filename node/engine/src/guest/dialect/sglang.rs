@@ -6,9 +6,10 @@ use super::{
     sampling, seed, text,
 };
 use crate::guest::GuestKind;
+use crate::guest::endpoint::ServerError;
 use crate::guest::events::Feed;
 use crate::guest::reply::{self, Error, Reply};
-use crate::guest::server::{Server, ServerError, number, template_file};
+use crate::guest::server::{Server, number, template_file};
 use protocol::hash::Token;
 use protocol::prompt::Refusal;
 use serde::Deserialize;

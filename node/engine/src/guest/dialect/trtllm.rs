@@ -6,9 +6,10 @@ use super::{
     Call, Dialect, Request, Spelling, Takes, VLLM, add, items, logprobs, openai, sampling, seed,
     text, tokens, unsupported,
 };
+use crate::guest::endpoint::ServerError;
 use crate::guest::events::Feed;
 use crate::guest::reply::{self, Error, Reply};
-use crate::guest::server::{Server, ServerError, Watch, number};
+use crate::guest::server::{Server, Watch, number};
 use protocol::prompt::Refusal;
 use reqwest::Method;
 use serde_json::{Value, json};

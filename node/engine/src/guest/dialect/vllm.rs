@@ -132,8 +132,11 @@ pub(in crate::guest) async fn examine(server: &mut Server) {
         }
         // Without the flag the route is missing or forbidden; with it, this body is refused as bad.
         let request = endpoint.request(Method::POST, GENERATE).json(&json!({}));
-        let status =
-            request.timeout(crate::guest::server::ANSWER_WITHIN).send().await.map(|it| it.status());
+        let status = request
+            .timeout(crate::guest::endpoint::ANSWER_WITHIN)
+            .send()
+            .await
+            .map(|it| it.status());
         dialect.generate = tried
             && matches!(status, Ok(StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY));
         let sources = endpoint.json(endpoint.get("/kv_event_sources")).await.unwrap_or_default();
