@@ -72,7 +72,8 @@ async def client(port, number):
     writer.write(f"{head}\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
     answer = bytearray()
     while not answer.endswith(b"\r\n0\r\n\r\n"):
-        assert (more := await reader.read(1 << 16)), answer[-500:]
+        more = await reader.read(1 << 16)
+        assert more, answer[-500:]
         answer += more
     assert answer.count(b'"content"') > 0.9 * TOKENS, answer[:1000]
     writer.close()
