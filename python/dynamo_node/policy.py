@@ -7,8 +7,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
 from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -27,6 +27,9 @@ class Request:
     tokens: int
     osl: int  # the hint, or the answer length that the node expects without one
     priority: int
+    tool_latency_ms: float | None = None  # the pause that the client expects after this answer
+    # The client's `nvext.router.hints`. A dict has no hash, and a request must keep its own.
+    hints: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)
@@ -87,6 +90,8 @@ class Outcome:
     time_s: float
     cached_tokens: int
     output_tokens: int
+    ttft_ms: float = 0.0  # from the request's arrival at the entry node to its first token
+    latency_ms: float = 0.0  # from its arrival to its last token
 
 
 class Policy(Protocol):
@@ -98,7 +103,7 @@ class Policy(Protocol):
 
 def _read(kind: type[T], value: dict[str, Any], **parts: Any) -> T:
     known: Any = kind
-    return kind(**{field.name: value[field.name] for field in fields(known) if field.name in value} | parts)
+    return kind(**{it.name: value[it.name] for it in fields(known) if it.name in value} | parts)
 
 
 def read_candidate(value: dict[str, Any]) -> Candidate:
@@ -111,7 +116,8 @@ def _answer(policy: Policy, message: dict[str, Any]) -> int | None:
         getattr(policy, "observe", lambda _: None)(_read(Outcome, message))
         return None
     candidates = tuple(map(read_candidate, message["candidates"]))
-    choice = policy.choose(_read(Request, message["request"]), candidates)
+    request = message["request"]
+    choice = policy.choose(_read(Request, request, hints=json.loads(request.get("hints") or "{}")), candidates)
     if choice is not None and choice not in candidates:
         raise ValueError(f"choose() must return one of the candidates or None, not {choice!r:.80}")
     return None if choice is None else candidates.index(choice)

@@ -1,6 +1,8 @@
 """The installed package, as a user imports it."""
 
 import random
+import subprocess
+import sys
 import unittest
 
 from dynamo_node.learned import Learned
@@ -54,16 +56,46 @@ class Library(unittest.TestCase):
             self.assertRaisesRegex(error, words, call)
 
 
+class Package(unittest.TestCase):
+    def test_only_the_client_loads_the_http_library(self):
+        program = """
+import sys, dynamo_node, dynamo_node.learned
+assert not hasattr(dynamo_node, "Other") and "aiohttp" not in sys.modules and "asyncio" not in sys.modules
+assert dynamo_node.Cluster and "aiohttp" in sys.modules
+"""
+        subprocess.run([sys.executable, "-c", program], check=True)
+
+    def test_requests_and_outcomes_are_made_and_hashed_as_in_the_last_release(self):
+        request, outcome = Request("id", 0.0, "m", "local", None, "agent", 9, 256, 0), Outcome("id", 1.0, 0, 5)
+        self.assertEqual((request.hints, request.tool_latency_ms, outcome.output_tokens), ({}, None, 5))
+        self.assertEqual(len({request, request, outcome}), 2)
+
+
 class Example(unittest.TestCase):
-    def test_new_sessions_keep_off_a_pool_that_paused_sessions_fill_until_these_are_overdue(self):
-        policy = Learned()
-        candidates = [read_candidate(it) for it in router().explain(prompt(1, 4_000))["candidates"]]
+    def setUp(self):
+        self.policy = Learned()
+        self.candidates = [read_candidate(it) for it in router().explain(prompt(1, 4_000))["candidates"]]
 
-        def turn(session, time_s):
-            request = Request(f"{session} {time_s}", time_s, "m", "local", session, "agent", 4_000, 256, 0)
-            chosen = policy.choose(request, candidates)
-            policy.observe(Outcome(request.id, time_s, 3_900, 256))
-            return chosen.node
+    def turn(self, slow=None, session=None, **hints):
+        """The chosen node. It takes the estimated time, or three times as long if it is the slow one."""
+        request = Request("id", 0.0, "m", "local", session, "agent", 4_000, 256, 0, **hints)
+        chosen = self.policy.choose(request, self.candidates)
+        terms, factor = chosen.estimate, 3 if chosen.node == slow else 1
+        times = terms.prefill_ms, terms.prefill_ms + terms.decode_ms
+        self.policy.observe(Outcome("id", 0.0, 0, terms.output_tokens, *(factor * it for it in times)))
+        return chosen.node
 
-        self.assertEqual([turn("first", time_s) for time_s in range(40)], ["a"] * 40)
-        self.assertEqual([turn("second", 40), turn("third", 50)], ["b", "a"])
+    def test_it_leaves_an_engine_that_is_slower_than_its_estimate_and_returns_when_the_other_one_is(self):
+        self.assertEqual({self.turn() for _ in range(3_000)}, {"a", "b"})
+        for slow, other in ["ab", "ba"]:
+            self.assertEqual([self.turn(slow) for _ in range(100)][-50:], [other] * 50)
+
+    def test_a_session_stays_unless_it_is_about_to_end_or_pauses_for_long(self):
+        def moves(**hints):
+            self.policy = Learned()
+            for _ in range(20):
+                self.turn()
+            return len({self.turn(session="s", **hints) for _ in range(30)}) > 1
+
+        calls = [moves(hints={"remaining_calls": it}) for it in (50, "many", -4, 0)]
+        self.assertEqual((calls, moves(tool_latency_ms=3_600_000)), ([False, False, False, True], True))
