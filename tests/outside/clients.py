@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Runs the SDKs that agents are written with against a node with scripted answers, and checks what it
-says against the published API descriptions where these are there.
+says against the published API descriptions where these are there. Also runs NVIDIA's clients (nvidia.py).
 
-usage: clients.py BINARY CACHE [FILE ...]
+usage: clients.py BINARY CACHE [FILE | nemo | aiperf ...]
 
-Each client is installed from its registry into CACHE, in the versions named below, and does a tool
-round trip, whole and streamed, in a network of its own where the machine allows that. Ends with a
+Each client is installed from its registry into CACHE, in a fixed version, and runs in a network of its
+own where the machine allows that. Each SDK does a tool round trip, whole and streamed. Ends with a
 line `N passed, N failed, N skipped`; without npm its clients are skipped, and a failed installation fails.
 """
 import functools
@@ -13,7 +13,8 @@ import pathlib
 import subprocess
 import sys
 
-from common import NPM, PIP, installed, run_all
+import nvidia
+from common import NPM, PIP, installed, nodes, run_alone
 
 HERE = pathlib.Path(__file__).resolve().parent / "clients"
 # The published API descriptions, which are not part of this project.
@@ -52,11 +53,9 @@ ANSWERS = [
 ]
 
 
-def attempt(command, scratch, url):
-    try:
+def attempt(binary, command, scratch):
+    with nodes(binary, scratch, ANSWERS) as [url]:
         done = subprocess.run([*command, url], capture_output=True, text=True, timeout=120)
-    except subprocess.TimeoutExpired:
-        return "still there after 120 s"
     return None if done.returncode == 0 else (done.stdout + done.stderr).strip()[-1500:]
 
 
@@ -76,7 +75,7 @@ def main():
             command.append(str(SUITES))
             if not SUITES.is_dir():
                 missing = missing or "../shared/suites is absent"
-        cases.append((" ".join([name, *packages]), missing, functools.partial(attempt, command)))
+        cases.append((" ".join([name, *packages]), missing, functools.partial(attempt, binary, command)))
     for name, packages in NODE.items():
         if chosen and name not in chosen:
             continue
@@ -87,8 +86,17 @@ def main():
         if missing is None:
             subprocess.run(copy, check=True)
         command = ["node", str(folder / name)]
-        cases.append((" ".join([name, *packages]), missing, functools.partial(attempt, command)))
-    sys.exit(run_all(binary, cases, ANSWERS))
+        cases.append((" ".join([name, *packages]), missing, functools.partial(attempt, binary, command)))
+    for check, package, needs in [(nvidia.nemo, nvidia.NEMO, ""), (nvidia.aiperf, nvidia.AIPERF, nvidia.AIPERF_NEEDS)]:
+        if chosen and check.__name__ not in chosen:
+            continue
+        folder = cache / package
+        # A run imports a small part of these packages, so compiling them all would take longer.
+        pip = [str(folder / "venv/bin/pip"), *PIP, "--no-compile"]
+        installs = [[*pip, *needs.split()], [*pip, "--no-deps", package]] if needs else [[*pip, package]]
+        missing = installed([["python3", "-m", "venv", str(folder / "venv")], *installs], folder)
+        cases.append((f"{check.__name__} {package}", missing, functools.partial(check, binary, folder / "venv/bin")))
+    sys.exit(run_alone(cases))
 
 
 main()

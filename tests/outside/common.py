@@ -1,7 +1,10 @@
 """What the runs of foreign programs share: a node with scripted answers, and a network of its own."""
+import contextlib
+import functools
 import json
 import os
 import pathlib
+import re
 import shutil
 import signal
 import socket
@@ -11,8 +14,14 @@ import tempfile
 import time
 
 MODEL = "builtin"
-# Codex offers its tool search only to models that it knows by name.
-ALIAS = "gpt-5.5"
+MANUAL = pathlib.Path(__file__).resolve().parents[2] / "docs/agents.md"
+
+
+def printed(heading, url="", model=MODEL):
+    """The code blocks under a heading of the manual, filled in for a mock node as the manual says."""
+    section = re.search(rf"(?ms)^#+ {heading}\n(.*?)^##", MANUAL.read_text())[1]
+    section = section.replace("http://127.0.0.1:8000", url).replace("NAME", model).replace("40960", "262144")
+    return re.findall(r"(?ms)^```\w+\n(.*?)^```", section)
 
 
 def write(path, value):
@@ -105,25 +114,33 @@ def free_port():
             return one.getsockname()[1]
 
 
-def start(binary, folder, answers):
-    """A node with the scripted mock engine; the process and its address."""
+@contextlib.contextmanager
+def nodes(binary, folder, answers, aliases=(), count=1):
+    """A cluster of nodes with the scripted mock engine; their addresses."""
     write(folder / "script.jsonl", "".join(json.dumps(answer) + "\n" for answer in answers))
     config = (
-        f'[engine]\nkind = "mock"\naliases = ["{ALIAS}"]\n'
-        f'[engine.mock]\nscript = "{folder}/script.jsonl"\nspeedup = 50.0\n'
+        f'[engine]\nkind = "mock"\naliases = {json.dumps(aliases)}\n'
+        f'[engine.mock]\nscript = "{folder}/script.jsonl"\nspeedup = 50.0\n[nvme]\nmib = 0\n'
     )
     write(folder / "node.toml", config)
-    out, err = open(folder / "out", "w"), open(folder / "err", "w")
-    listen = ["--http", "127.0.0.1:0", "--listen", f"127.0.0.1:{free_port()}"]
-    start = [binary, "start", "--config", folder / "node.toml", "--data-dir", folder / "data"]
-    node = subprocess.Popen([*start, *listen], stdout=out, stderr=err)
-    until = time.monotonic() + 60
-    while "\n" not in (folder / "out").read_text():
-        if node.poll() is not None or time.monotonic() > until:
-            node.kill()
-            raise RuntimeError(f"the node does not start: {(folder / 'err').read_text()[-400:]}")
-        time.sleep(0.05)
-    return node, (folder / "out").read_text().split()[1]
+    with contextlib.ExitStack() as stack:
+        urls, verb = [], ["start"]
+        for number in range(count):
+            data, out, err = (folder / f"{name}-{number}" for name in ("data", "out", "err"))
+            listen = f"127.0.0.1:{free_port()}"
+            options = ["--config", folder / "node.toml", "--data-dir", data, "--http", "127.0.0.1:0"]
+            command = [binary, *verb, *options, "--listen", listen]
+            node = stack.enter_context(subprocess.Popen(command, stdout=out.open("w"), stderr=err.open("w")))
+            stack.callback(node.kill)
+            until = time.monotonic() + 60
+            while "\n" not in out.read_text():
+                if node.poll() is not None or time.monotonic() > until:
+                    raise RuntimeError(f"the node does not start: {err.read_text()[-400:]}")
+                time.sleep(0.05)
+            urls.append(out.read_text().split()[1])
+            if number == 0:
+                verb = ["join", listen, "--token-file", data / "join-token"]
+        yield urls
 
 
 def end_all(home):
@@ -159,21 +176,19 @@ def run_cases(cases, *arguments):
     return int(failed > 0)
 
 
-def run_all(binary, cases, answers):
-    """Runs cases against one node. Their functions get a scratch folder and the node's address."""
+def run_alone(cases):
+    """Runs cases without a network. The function of each gets a scratch folder of its own."""
     why = alone()
     if isinstance(why, Broken):
         return run_cases([(name, why, None) for name, _, _ in cases])
     if why:
         print(f"note: what runs here can reach the network: {why}")
-    with tempfile.TemporaryDirectory(prefix="dynamo-outside-") as scratch:
-        scratch = pathlib.Path(scratch)
-        try:
-            node, url = start(binary, scratch, answers)
-        except (RuntimeError, OSError) as error:
-            return run_cases([(name, Broken(error), None) for name, _, _ in cases])
-        try:
-            return run_cases(cases, scratch, url)
-        finally:
-            node.terminate()
-            node.wait()
+
+    def in_scratch(attempt):
+        with tempfile.TemporaryDirectory(prefix="dynamo-outside-") as scratch:
+            try:
+                return attempt(pathlib.Path(scratch))
+            except (AssertionError, RuntimeError, OSError, subprocess.TimeoutExpired) as error:
+                return str(error) or repr(error)
+
+    return run_cases([(name, obstacle, functools.partial(in_scratch, it)) for name, obstacle, it in cases])
