@@ -137,7 +137,12 @@ impl Machine for Stores {
             _ => {}
         }
         let Some(position) = self.addressee(&input) else {
-            let (before, mut all) = (out.len(), None);
+            // A starting node applies the purges that it has missed while no store is open yet.
+            let mut all = match input {
+                In::Purge { call, .. } => Some((call, Done::default())),
+                _ => None,
+            };
+            let before = out.len();
             self.open.iter_mut().for_each(|store| store.handle(now, input.clone(), out));
             for done in out.extract_if(before.., |effect| matches!(effect, Out::Done(..))) {
                 let Out::Done(call, Done { blocks, refused, rows }) = done else { continue };

@@ -266,3 +266,11 @@ fn a_preempted_guest_is_lent_its_answer_too_and_a_corrupt_one_loses_all() {
     guest.store.audit_idle();
     assert_eq!(guest.store.held().count(), 0);
 }
+
+/// A starting node learns the purges that it has missed before it opens its stores.
+#[test]
+fn a_purge_is_answered_before_any_store_is_open() {
+    let (mut stores, mut out) = (Stores::default(), Vec::new());
+    stores.handle(Time::ZERO, In::Purge { call: 7, blocks: Vec::new(), tombstones: 1 }, &mut out);
+    assert_eq!(out, [Out::Done(7, protocol::kv::Done::default())]);
+}
