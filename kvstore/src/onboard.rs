@@ -354,7 +354,8 @@ impl Store {
     }
 
     /// Until when reading from NVMe is better than computing: the whole run that begins `chain` is
-    /// read at once, so each of its blocks has as long as computing all of them would take.
+    /// read at once, so each of its blocks has as long as computing all of them would take. The reads
+    /// before it count too: if all were given up, the engine would compute those blocks first.
     fn read_deadline(
         &self,
         now: Time,
@@ -364,7 +365,9 @@ impl Store {
     ) -> Time {
         *fetching.read_until.get_or_insert_with(|| {
             let run = chain.iter().take_while(|it| self.disk.tier.has(&it.key)).count();
-            let compute = self.engines.get(&engine).and_then(|state| state.compute(run as u32));
+            let compute = self.engines.get(&engine).and_then(|state| {
+                Some(state.compute(run as u32)? + state.compute(self.disk.reads() as u32)?)
+            });
             let limits = &self.limits;
             now + compute.unwrap_or(limits.disk_read).max(limits.disk_read_min).min(limits.fetch)
         })

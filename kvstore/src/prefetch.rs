@@ -4,6 +4,9 @@
 //! does, takes a stated share of DRAM at a time, and evicts only what is clearly worth less. Each block
 //! asked for ends as used, late (a request wanted it while it was on its way), wasted (its time was
 //! over), or failed.
+//!
+//! Behind a long queue, running requests evict what was read for the waiting ones, again and again, and
+//! those reads delay their own. So expected turns are read only while enough of the reads are used.
 
 use crate::inbound::Cause;
 use crate::messages::{Out, Prepare};
@@ -22,6 +25,10 @@ use std::sync::Arc;
 
 /// Between two looks at what a prefetch lacks: it may have been evicted since, or have found room.
 const LOOK_EVERY: Span = Span::secs(1);
+/// A block that is used pays for so many reads.
+const READS_PER_USE: f64 = 4.0;
+/// At most a DRAM's worth of reads is unpaid, and that much is forgiven in this time.
+const FORGIVEN_IN: Span = Span::secs(300);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum PrefetchId {
@@ -53,6 +60,9 @@ pub(crate) struct Prefetches {
     coming: BTreeMap<BlockKey, PrefetchId>,
     /// Come, and not used.
     here: BTreeMap<BlockKey, PrefetchId>,
+    /// Reads for expected turns that no use has paid for, and when some were last forgiven.
+    unpaid: f64,
+    forgiven: Time,
 }
 
 impl Prefetches {
@@ -62,12 +72,21 @@ impl Prefetches {
 
     /// A request wants a block that is on its way; true when it was a guess.
     pub(crate) fn late(&mut self, key: &BlockKey) -> bool {
-        self.coming.remove(key).is_some()
+        let guess = self.coming.remove(key);
+        self.pay(guess)
     }
 
     /// A request uses a block that is here; true when it was a guess.
     pub(crate) fn used(&mut self, key: &BlockKey) -> bool {
-        self.here.remove(key).is_some()
+        let guess = self.here.remove(key);
+        self.pay(guess)
+    }
+
+    fn pay(&mut self, guess: Option<PrefetchId>) -> bool {
+        if guess.is_some() {
+            self.unpaid = (self.unpaid - READS_PER_USE).max(0.0);
+        }
+        guess.is_some()
     }
 }
 
@@ -172,6 +191,9 @@ impl Store {
 
     /// Ends the guesses whose time is over, and asks for as many blocks as may be on their way.
     pub(crate) fn prefetch_on(&mut self, now: Time, out: &mut Vec<Out>) {
+        let Prefetches { unpaid, forgiven, .. } = &mut self.prefetches;
+        let share = now.since(std::mem::replace(forgiven, now)).as_ms() / FORGIVEN_IN.as_ms();
+        *unpaid = (*unpaid - share * f64::from(self.dram.counts().total())).max(0.0);
         while let Some((look, id)) =
             self.prefetches.looks.first().copied().filter(|(at, _)| *at <= now)
         {
@@ -205,6 +227,11 @@ impl Store {
             return Some(());
         }
         let guess = self.prefetches.guesses.get(&id)?;
+        let is_expected = guess.onward;
+        if is_expected && self.prefetches.unpaid >= f64::from(self.dram.counts().total()) {
+            self.counters.prefetch_held_back += 1;
+            return None;
+        }
         let (worth, until) = (Some(Arc::clone(&guess.worth)), guess.until);
         let block = self.disk.tier.copy(self.disk.tier.find(&key)?)?;
         block.parent.as_ref().is_none_or(known).then_some(())?;
@@ -217,6 +244,7 @@ impl Store {
         fits.then(|| self.load(&key, Cause::Prefetch, until, out))??;
         self.inbound.stamp(&key)?.worth = worth;
         self.counters.prefetch_asked += 1;
+        self.prefetches.unpaid += f64::from(u8::from(is_expected));
         self.prefetches.coming.insert(key, id);
         self.prefetches.guesses.get_mut(&id)?.unused.insert(key);
         Some(())

@@ -49,6 +49,12 @@ pub enum TextForm {
     JsonObject,
     /// JSON text of what the schema describes.
     JsonSchema(Schema),
+    /// What this regular expression matches. Since version 7, like those below.
+    Regex(String),
+    /// A sentence of this grammar, in GBNF or in Lark's notation.
+    Grammar(String),
+    /// What this structural tag of xgrammar describes, as JSON text.
+    Tag(String),
 }
 
 /// A JSON schema.
@@ -103,6 +109,22 @@ impl Constraint {
     /// Most tools.
     pub const TOOLS_MAX: usize = 1024;
 
+    /// The form of its text, unless it allows only calls.
+    pub fn text(&self) -> Option<&TextForm> {
+        match &self.form {
+            Form::Text(text) | Form::TextOrCalls(text, _) => Some(text),
+            Form::Calls(_) => None,
+        }
+    }
+
+    /// The oldest wire version that can carry it.
+    pub fn version(&self) -> u16 {
+        match self.text() {
+            None | Some(TextForm::JsonObject | TextForm::JsonSchema(_)) => 5,
+            Some(_) => 7,
+        }
+    }
+
     /// Whether it is within the limits.
     pub fn fits(&self) -> bool {
         let (text, calls) = match &self.form {
@@ -127,6 +149,7 @@ impl TextForm {
         match self {
             Self::JsonObject => 0,
             Self::JsonSchema(schema) => schema.text.len(),
+            Self::Regex(text) | Self::Grammar(text) | Self::Tag(text) => text.len(),
         }
     }
 }

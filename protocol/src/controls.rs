@@ -24,13 +24,62 @@ pub struct Controls {
     pub logprobs: Option<u8>,
     /// The LoRA adapter, by name. An engine that does not have it refuses the prompt.
     pub lora: Option<String>,
+    /// Since version 7, where they follow the request in its frame.
+    #[serde(skip)]
+    pub options: Options,
+}
+
+/// Controls that not every engine has.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct Options {
+    /// Only the prompt's stop tokens end the answer, not those that the engine knows.
+    pub ignore_eos: bool,
+    /// No stop token comes before the answer has so many tokens.
+    pub min_tokens: u32,
+    /// Fields that go to a server as they are: name and JSON text.
+    pub native: Vec<(String, String)>,
+}
+
+impl Options {
+    /// The names of the request fields that have set them.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        let own = [("ignore_eos", self.ignore_eos), ("min_tokens", self.min_tokens > 0)];
+        let own = own.into_iter().filter_map(|(name, is_set)| is_set.then_some(name));
+        own.chain(self.native.iter().map(|(name, _)| name.as_str()))
+    }
 }
 
 impl Controls {
     /// The oldest wire version that can carry them.
     pub fn version(&self) -> u16 {
-        if *self == Self::default() { 5 } else { 6 }
+        match self {
+            _ if self.options != Options::default() => 7,
+            _ if *self != Self::default() => 6,
+            _ => 5,
+        }
     }
+
+    /// Removes those that this wire version cannot carry.
+    pub fn reduce_to(&mut self, version: u16) {
+        match version {
+            ..=5 => *self = Self::default(),
+            6 => self.options = Options::default(),
+            _ => {}
+        }
+    }
+}
+
+/// A limit for reasoning. The entry node enforces it by writing the closing mark itself.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ThinkingBudget {
+    /// Tokens after which reasoning is closed.
+    pub tokens: u32,
+    /// The token that opens reasoning, unless the prompt has.
+    pub opens: Option<Token>,
+    /// The token that closes it.
+    pub closes: Token,
+    /// What is written: that token, with the white space around it.
+    pub closing: Vec<Token>,
 }
 
 /// Natural logarithms of the model's probabilities at one position, before penalties, bias,

@@ -35,6 +35,11 @@ impl NodeId {
         self.to_string().chars().take(8).collect()
     }
 
+    /// Its first twelve digits as a number, which clients of Dynamo know as a worker's id.
+    pub fn number(&self) -> u64 {
+        self.0.iter().take(6).fold(0, |number, byte| number << 8 | u64::from(*byte))
+    }
+
     /// Parses the 64 hexadecimal digits that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
         parse_hex(text).map(Self)

@@ -103,6 +103,41 @@ pub struct Hints {
     pub session_final: bool,
     /// How long the tools that the answer calls are expected to take.
     pub tool_latency: Option<Span>,
+    /// The prompt is a later turn of a conversation. Since version 7, like the next.
+    #[serde(skip)]
+    pub follows: bool,
+    /// How long its client waits.
+    #[serde(skip)]
+    pub patience: Patience,
+    /// The client's own hints for a policy, as JSON text. They stay on the entry node.
+    #[serde(skip)]
+    pub custom: Option<String>,
+}
+
+/// The longest times that a client waits, where they are known.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct Patience {
+    /// For the first token.
+    pub first_token: Option<Span>,
+    /// For the whole answer.
+    pub answer: Option<Span>,
+}
+
+impl Patience {
+    /// The shorter times of both.
+    pub fn min(self, other: Self) -> Self {
+        let least = |a: Option<Span>, b| a.into_iter().chain(b).min();
+        Self {
+            first_token: least(self.first_token, other.first_token),
+            answer: least(self.answer, other.answer),
+        }
+    }
+
+    /// What is left of them.
+    pub fn after(self, waited: Span) -> Self {
+        let left = |span: Span| Span(span.0.saturating_sub(waited.0));
+        Self { first_token: self.first_token.map(left), answer: self.answer.map(left) }
+    }
 }
 
 /// A claim on a range of the prompt.
@@ -134,6 +169,8 @@ pub enum StreamItem {
     PinsEnd(u32),
     /// The answer to [`Nixl::Hold`], before `Finished`. Since version 7.
     Held(HeldBlocks),
+    /// Comes after `Started` with the names of the options that the engine lacks. Since version 7.
+    Ignored(Vec<String>),
     /// The tokens from here on come from another attempt. Only an entry node says it, to its frontend.
     #[serde(skip)]
     Resumed(Box<Resumed>),

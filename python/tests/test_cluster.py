@@ -250,6 +250,15 @@ class Failures(Case):
         best = await cluster.best_worker("Hi")
         self.assertEqual((await whole(cluster, "Hi", worker=best))[-1].summary.node, node.id)
 
+        # It sees the cache of its key's tenant.
+        tokens = prompt(1, 8_000)
+        await whole(cluster, tokens)
+
+        async def is_cached():
+            return (await cluster.best_worker(tokens)).estimate.local_tokens > 7_900
+
+        await eventually(is_cached)
+
         swapped = self.client(url, admin_url=proxy_url, api_key=keys["admin_key"], admin_key=keys["api_key"])
         errors = [await self.failure("api_key", whole(swapped, "Hi")), await self.failure("admin_key", swapped.best_worker("Hi"))]
         node.kill()

@@ -41,7 +41,8 @@ def beside_an_answer(node, work):
     times, stop = [], threading.Event()
 
     def read():
-        with send(node.port, "/v1/completions", node.body(tokens(20), 2000, "answer") | {"stream": True}) as stream:
+        body = node.body(tokens(20), 2000, "answer") | {"stream": True, "ignore_eos": True}
+        with send(node.port, "/v1/completions", body) as stream:
             while not stop.is_set() and (line := stream.readline()):
                 times.extend([time.perf_counter()] * line.startswith(b"data"))
 

@@ -40,6 +40,8 @@ pub type In = crate::In<Answer>;
 pub struct Answer {
     script: Option<Arc<Script>>,
     logprobs: Option<u8>,
+    /// It does not end by itself before it has so many tokens.
+    min_tokens: usize,
     /// Whole blocks so far.
     blocks: usize,
     /// What the tokens of these blocks imply.
@@ -52,6 +54,11 @@ impl Answer {
     /// One that plays `script` if there is one, with so many alternatives in its log probabilities.
     pub fn new(script: Option<Arc<Script>>, logprobs: Option<u8>) -> Self {
         Self { script, logprobs, ..Self::default() }
+    }
+
+    /// The same with drawn tokens in the place of an early end.
+    pub fn at_least(self, tokens: u32) -> Self {
+        Self { min_tokens: tokens as usize, ..self }
     }
 }
 
@@ -123,7 +130,8 @@ impl Mock {
 
     fn draw(&self, sequence: &Sequence, state: &Answer) -> Token {
         let (config, tokens) = (&self.config, sequence.tokens());
-        if config.answer_tokens > 0 && sequence.answer().len() >= config.answer_tokens as usize {
+        let length = state.min_tokens.max(config.answer_tokens as usize);
+        if config.answer_tokens > 0 && sequence.answer().len() >= length {
             return config.stop_token;
         }
         let seed = if sequence.sampling.temperature > 0.0 { sequence.sampling.seed } else { 0 };
@@ -181,12 +189,12 @@ impl Compute for Mock {
     fn choose(&mut self, sequence: &Sequence, state: &mut Answer) -> Choice {
         let index = sequence.answer().len();
         let (token, joined, rest) = match &state.script {
-            None => (self.draw(sequence, state), false, Span::ZERO),
-            Some(script) => {
+            Some(script) if index < script.len() || index >= state.min_tokens => {
                 let token = script.token(index).unwrap_or(self.config.stop_token);
                 let ends = script.ends_before(index + 1);
                 (token, !ends, if ends { script.pace() } else { Span::ZERO })
             }
+            _ => (self.draw(sequence, state), false, Span::ZERO),
         };
         // The mock has no alternatives, so each of its tokens is certain.
         let certain =

@@ -1,6 +1,6 @@
 //! What every engine offers.
 
-use protocol::constraint::Constraint;
+use protocol::constraint::{Constraint, TextForm};
 use protocol::controls::Controls;
 use protocol::hash::Token;
 use protocol::id::{NodeId, RequestId};
@@ -30,6 +30,11 @@ pub trait Engine: Send + Sync + 'static {
     /// Whether it can take part in a handoff by NIXL now.
     fn has_nixl(&self) -> bool {
         false
+    }
+
+    /// Whether it applies the option of this name.
+    fn takes(&self, option: &str) -> bool {
+        matches!(option, "ignore_eos" | "min_tokens")
     }
 
     /// The most tokens that its running jobs may take together, if it fails them beyond that.
@@ -99,6 +104,11 @@ impl Job {
         let Kv::Slots(kv) = self.kv else {
             return Err(Refusal::Failed("the job has no lease".into()));
         };
+        if matches!(self.constraint.as_ref().and_then(Constraint::text), Some(TextForm::Tag(_))) {
+            let why =
+                "structural tags need vLLM, SGLang or TensorRT-LLM; use a JSON schema or a grammar";
+            return Err(Refusal::Unsupported(why.into()));
+        }
         spec.accepts(vocab, &self.prompt, &kv)?;
         Ok(Job {
             kv,

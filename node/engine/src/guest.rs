@@ -304,6 +304,10 @@ impl Engine for Guest {
         possible && lock(state).handoffs.warning().is_none()
     }
 
+    fn takes(&self, option: &str) -> bool {
+        self.shared.server.dialect.options().contains(&option)
+    }
+
     fn tokens_max(&self) -> Option<u64> {
         lock(&self.shared.state).tokens_max
     }

@@ -151,8 +151,10 @@ impl Backend for Scripted {
     fn state(&self, job: &mut Job<Grant>) -> Answer {
         let chosen = self.0.as_ref().and_then(|s| s.choose(&job.prompt, job.resumed as usize));
         let (script, fault) = chosen.unzip();
+        let options = &job.controls.options;
+        let least = if options.ignore_eos { u32::MAX } else { options.min_tokens };
         match fault.flatten() {
-            None => Answer::new(script, job.controls.logprobs),
+            None => Answer::new(script, job.controls.logprobs).at_least(least),
             Some(Fault::Crash) => std::panic::resume_unwind(Box::new("its script says so")),
             Some(Fault::Hang) => loop {
                 std::thread::park();

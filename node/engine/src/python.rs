@@ -10,9 +10,10 @@ macro_rules! package {
         [$(($file, include_bytes!(concat!("../../../python/dynamo_node/", $file)).as_slice())),*]
     };
 }
-const PACKAGE: [(&str, &[u8]); 17] = package!(
+const PACKAGE: [(&str, &[u8]); 18] = package!(
     "__init__.py",
     "backlog.py",
+    "cluster.py",
     "copier.py",
     "cuda.py",
     "guard.py",

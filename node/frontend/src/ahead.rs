@@ -119,7 +119,8 @@ impl Ahead {
         }
         ask.messages.push(said.into_message());
         ask.history_only = true;
-        ask.max_tokens = Some(1);
+        (ask.max_tokens, ask.format) = (Some(1), None);
+        ask.nvext.patience = Default::default();
         ask.controls = Controls::default();
         ask.nvext.hints.priority = None;
         ask.nvext.hints.latency_sensitivity = None;

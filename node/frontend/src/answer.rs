@@ -34,8 +34,8 @@ pub(crate) enum Next {
 const BROKEN: &str = "the response ended early: the client stopped reading for too long, or the \
                       engine failed; retry the request";
 
-const OLD_NODE: &str = "the serving node runs an older release without penalties, logit bias and \
-                        log probabilities; upgrade it";
+const OLD_NODE: &str = "the serving node runs an older release, which lacks some of: penalties, logit \
+                        bias, log probabilities, ignore_eos, min_tokens, further samplers; upgrade it";
 
 /// A shorter prompt is not worth a word to its node about why its answer ended.
 const WORTH_TELLING: u32 = 256;
@@ -49,7 +49,9 @@ pub(crate) struct Untold {
     /// Takes the generated tokens down for the next turn.
     pub(crate) spoken: Spoken,
     /// See [`crate::Counted::running`].
-    pub(crate) running: Option<Box<dyn Send + Sync>>,
+    pub(crate) running: Option<Arc<dyn Send + Sync>>,
+    /// The client has said that it will call again soon, also without a tool call.
+    pub(crate) returns: bool,
 }
 
 /// A prompt whose answer the next turn may go on from.
@@ -92,7 +94,8 @@ pub(crate) struct Answer {
     miss: Arc<Miss>,
     spoken: Spoken,
     arrived: Instant,
-    _running: Option<Box<dyn Send + Sync>>,
+    returns: bool,
+    _running: Option<Arc<dyn Send + Sync>>,
 }
 
 impl Answer {
@@ -105,7 +108,7 @@ impl Answer {
         untold: Untold,
         arrived: Instant,
     ) -> Self {
-        let Untold { extra, hints, miss, spoken, running } = untold;
+        let Untold { extra, hints, miss, spoken, running, returns } = untold;
         let prompt_tokens = if extra.prompt_token_ids {
             prompt.tokens.iter().map(|token| token.0).collect()
         } else {
@@ -127,6 +130,7 @@ impl Answer {
             miss,
             spoken,
             arrived,
+            returns,
             _running: running,
         }
     }
@@ -199,8 +203,13 @@ impl Answer {
             }
             self.told.resumed(resumed, self.translator.usage().output);
         }
-        match item {
-            StreamItem::PinsEnd(end) => self.told.hints.iter_mut().for_each(|it| it.end_pins(end)),
+        match &item {
+            StreamItem::Ignored(names) => {
+                let why = "the engine that served the request does not have it";
+                self.told.hints.retain(|it| !names.contains(&it.hint));
+                self.told.hints.extend(names.iter().map(|name| Outcome::rejected(name, why)));
+            }
+            StreamItem::PinsEnd(end) => self.told.hints.iter_mut().for_each(|it| it.end_pins(*end)),
             StreamItem::NoPins => self.told.hints.iter_mut().for_each(Outcome::reject_pins),
             _ => {}
         }
@@ -229,6 +238,9 @@ impl Answer {
                 }
                 self.tell_ending(&ending);
                 self.told.sources = ending.usage.sources;
+                if let Reason::StopString(text) = &ending.reason {
+                    self.told.stop_reason = Some(text.clone());
+                }
                 if self.extra.completion_token_ids {
                     self.told.completion_tokens = ending.tokens.iter().map(|t| t.0).collect();
                 }
@@ -243,9 +255,10 @@ impl Answer {
 
     /// Only the frontend knows whether an answer calls tools, and so when its blocks are needed again.
     fn tell_ending(&self, ending: &Ending) {
-        let stop = if ending.reason == Reason::ToolCalls { Stop::ToolCalls } else { Stop::EndTurn };
+        let calls = ending.reason == Reason::ToolCalls;
+        let stop = if calls || self.returns { Stop::ToolCalls } else { Stop::EndTurn };
         // Templates keep reasoning between tool calls, and drop it at the next user message.
-        let reasoning = stop == Stop::EndTurn && ending.usage.reasoning > 0;
+        let reasoning = !calls && ending.usage.reasoning > 0;
         let node =
             NodeId::parse(&self.told.serving_node).filter(|_| ending.usage.prompt >= WORTH_TELLING);
         if node.is_some() {

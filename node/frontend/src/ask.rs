@@ -2,9 +2,10 @@
 
 use crate::content::CacheControl;
 use crate::error::ApiError;
+use crate::extensions::Extensions;
 use crate::limits::{self, TOOLS_MAX};
 use crate::nvext::NvExt;
-use crate::nvext::outcome::Verdict;
+use crate::nvext::outcome::{Outcome, Verdict};
 use crate::text_format::{Strict, TextFormat};
 use crate::variables::{self, Variables};
 use model::Message;
@@ -58,6 +59,11 @@ pub(crate) struct Ask {
     pub(crate) include_usage: bool,
     pub(crate) nvext: NvExt,
     pub(crate) pins: Vec<Pin>,
+    pub(crate) extensions: Extensions,
+    /// The oldest turns go if the history does not fit.
+    pub(crate) truncates: bool,
+    /// Fields, headers and content that do not act as they were sent.
+    pub(crate) ignored: Vec<Outcome>,
 }
 
 impl Ask {
@@ -67,6 +73,11 @@ impl Ask {
             ToolChoice::None => Arc::default(),
             _ => self.changed_tools.as_ref().unwrap_or(&self.tools).clone(),
         }
+    }
+
+    /// Whether its history has an earlier answer.
+    pub(crate) fn follows(&self) -> bool {
+        self.messages.iter().rev().skip(1).any(|message| message["role"] == "assistant")
     }
 
     /// Whether the model may call this tool.
@@ -187,8 +198,8 @@ impl Pin {
     }
 }
 
-/// Most stop strings of one request; Chat Completions allows fewer.
-pub(crate) const STOP_MAX: usize = 64;
+/// Most stop strings of one request.
+pub(crate) const STOP_MAX: usize = 256;
 /// Longest stop string in bytes.
 pub(crate) const STOP_BYTES_MAX: usize = 1024;
 
@@ -235,15 +246,11 @@ pub(crate) fn max_tokens(name: &str, value: Option<i64>) -> Result<Option<u32>, 
 }
 
 /// Checks stop strings; empty ones say nothing and are dropped.
-pub(crate) fn stop_strings(
-    name: &str,
-    stop: Vec<String>,
-    most: usize,
-) -> Result<Vec<String>, ApiError> {
-    if stop.len() > most {
+pub(crate) fn stop_strings(name: &str, stop: Vec<String>) -> Result<Vec<String>, ApiError> {
+    if stop.len() > STOP_MAX {
         return Err(ApiError::field(
             name,
-            format_args!("at most {most} stop strings are allowed, got {}", stop.len()),
+            format_args!("at most {STOP_MAX} stop strings are allowed, got {}", stop.len()),
         ));
     }
     if stop.iter().any(|s| s.len() > STOP_BYTES_MAX) {

@@ -12,6 +12,7 @@ use crate::ask::{Ask, Pin};
 use crate::error::ApiError;
 use crate::lru::{Digest, Lru};
 use crate::messages::tools::Change;
+use crate::nvext::outcome::Outcome;
 use crate::pairs::{self, Pairs};
 use crate::prompt::cache::common;
 use crate::weight::weight;
@@ -34,6 +35,9 @@ const BRANCHES_MAX: usize = 16;
 /// move their marks along, which changes the last ones.
 const CHANGED_MAX: usize = 4;
 
+/// About the memory of one entry of [`History::ignored`].
+const OUTCOME_BYTES: usize = 256;
+
 /// Where an element ends: the length of each of the history's lists.
 #[derive(Clone, Copy, Default)]
 struct End {
@@ -42,6 +46,7 @@ struct End {
     changes: usize,
     efforts: usize,
     omitted: usize,
+    ignored: usize,
     pairs: pairs::Mark,
     /// Bytes that these messages take.
     bytes: usize,
@@ -62,6 +67,8 @@ pub(crate) struct History {
     pub(crate) efforts: Vec<Arc<str>>,
     /// The volatile lines left out of them.
     pub(crate) omitted: Vec<Arc<str>>,
+    /// What the prompt does not show of them.
+    pub(crate) ignored: Vec<Outcome>,
     /// How much there is up to each element's end.
     ends: Vec<End>,
 }
@@ -93,8 +100,11 @@ impl History {
             changes: self.changes.len(),
             efforts: self.efforts.len(),
             omitted: self.omitted.len(),
+            ignored: self.ignored.len(),
             pairs: self.pairs.mark(),
-            bytes: before.bytes + new.chain(changes).sum::<usize>(),
+            bytes: before.bytes
+                + new.chain(changes).sum::<usize>()
+                + (self.ignored.len() - before.ignored) * OUTCOME_BYTES,
         });
     }
 
@@ -109,6 +119,7 @@ impl History {
             changes: self.changes.iter().take(end.changes).cloned().collect(),
             efforts: self.efforts.iter().take(end.efforts).cloned().collect(),
             omitted: self.omitted.iter().take(end.omitted).cloned().collect(),
+            ignored: self.ignored.iter().take(end.ignored).cloned().collect(),
             ends,
         }
     }

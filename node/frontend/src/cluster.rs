@@ -141,7 +141,7 @@ pub struct Unkept(pub String);
 pub struct ServedModel {
     /// Its name, as listed.
     pub name: String,
-    /// Other names it answers to; not listed.
+    /// Other names it answers to, in which `*` stands for any text; not listed.
     pub aliases: Vec<String>,
     /// Tokenizer and template.
     pub model: Arc<model::Processor>,
@@ -165,7 +165,7 @@ impl ServedModel {
     }
 }
 
-/// What the caller wants beside the tokens; never changes them.
+/// What the caller wants beside the prompt.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Want {
     /// The client reads a stream, so that time to first token matters.
@@ -176,6 +176,12 @@ pub struct Want {
     pub route: bool,
     /// Only this node will do (`nvext.target`, a debugging aid).
     pub target: Option<NodeId>,
+    /// The same by [`NodeId::number`].
+    pub worker: Option<u64>,
+    /// The frontend may end the answer, at a stop string or after a tool call.
+    pub may_cut: bool,
+    /// Where its reasoning is ended.
+    pub budget: Option<protocol::controls::ThinkingBudget>,
     /// The name of its API key, for the usage; empty without one. `None` if no client sent it.
     pub key: Option<String>,
     /// Its tokens count against a quota.
@@ -184,6 +190,8 @@ pub struct Want {
     pub in_bytes: bool,
     /// Its SLO class (`nvext.router.class`).
     pub class: Option<String>,
+    /// Its class otherwise, if one of this name exists.
+    pub usual_class: Option<String>,
     /// Its own targets and labels (`nvext.router`, `nvext.routing_constraints`).
     pub needs: protocol::plan::Needs,
 }

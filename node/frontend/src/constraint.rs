@@ -29,24 +29,32 @@ pub(crate) fn of(
 ) -> Option<Constraint> {
     let format = ask.format.as_ref().map(|format| format.form.clone());
     let form = match (opening, format) {
-        (Opening::Plain, _) => return None,
+        (Opening::Plain, form) => Form::Text(form?),
         (Opening::Call(begun), _) => Form::Calls(demanded(ask, shown, begun)),
         (_, None) => return None,
         // Calls that the model begins itself are known in Hermes' form only.
         (_, Some(form)) if shown.is_empty() || served.format != Format::Hermes => Form::Text(form),
         (_, Some(form)) => Form::TextOrCalls(form, calls(ask, shown, String::new(), |_| None)),
     };
-    let lead = match opening {
-        Opening::Thinking => served.format.thinks_at_end_of(text).map(|closes| (None, closes)),
-        Opening::Free => may_think(served, text).map(|(opens, closes)| (Some(opens), closes)),
-        _ => None,
-    };
-    let lead = match lead {
+    let lead = match reasoning(served, text, opening) {
         None => Lead::None,
         Some((None, closes)) => Lead::Through(closes.into()),
         Some((Some(opens), closes)) => Lead::Maybe { opens: opens.into(), closes: closes.into() },
     };
     Some(Constraint { lead, form })
+}
+
+/// The marks of the reasoning that an answer can begin with. The first is `None` if the prompt has written it.
+pub(crate) fn reasoning(
+    served: &ServedModel,
+    text: &str,
+    opening: &Opening,
+) -> Option<(Option<&'static str>, &'static str)> {
+    match opening {
+        Opening::Thinking => served.format.thinks_at_end_of(text).map(|closes| (None, closes)),
+        Opening::Free => may_think(served, text).map(|(opens, closes)| (Some(opens), closes)),
+        _ => None,
+    }
 }
 
 /// The marks of reasoning that the model may begin with: its vocabulary has them, and the prompt has

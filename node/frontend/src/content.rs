@@ -6,7 +6,7 @@
 use crate::error::ApiError;
 use crate::json::Lenient;
 use crate::limits::BLOCKS_MAX;
-use crate::nvext::outcome::Verdict;
+use crate::nvext::outcome::{Outcome, Verdict};
 use protocol::time::Span;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
@@ -53,7 +53,7 @@ pub(crate) struct CacheControl {
 }
 
 impl CacheControl {
-    /// The time to live: `"5m"` (the default), `"1h"`, or seconds, at least 300 and at most 3600.
+    /// The time to live: `"5m"` (the default), `"1h"`, or 1 to 3600 seconds.
     /// What cannot be read counts as the default: a hint is no reason to refuse a request.
     pub(crate) fn ttl(&self) -> (Span, Verdict) {
         const USUAL: u64 = 300;
@@ -73,9 +73,9 @@ impl CacheControl {
             Some(value) => value.as_u64(),
         };
         match seconds {
-            Some(seconds @ USUAL..=MOST) => (Span::secs(seconds), Verdict::Accepted),
+            Some(seconds @ 1..=MOST) => (Span::secs(seconds), Verdict::Accepted),
             Some(seconds) => {
-                let kept = seconds.clamp(USUAL, MOST);
+                let kept = seconds.clamp(1, MOST);
                 let why = format!("the ttl of {seconds} s is out of range; using {kept} s");
                 (Span::secs(kept), Verdict::Clipped(why))
             }
@@ -127,21 +127,10 @@ impl<'de> Deserialize<'de> for Content {
     }
 }
 
-/// Blocks that a text model cannot read.
-const MEDIA: [&str; 9] = [
-    "image",
-    "image_url",
-    "input_image",
-    "input_audio",
-    "audio",
-    "file",
-    "input_file",
-    "video_url",
-    "document",
-];
-
 /// Blocks without text for the prompt: tool changes, and records of the provider's servers.
-const SILENT: [&str; 8] = [
+const SILENT: [&str; 10] = [
+    "thinking",
+    "reasoning",
     "tool_reference",
     "tool_addition",
     "tool_removal",
@@ -176,47 +165,46 @@ impl Content {
         }
     }
 
-    /// The text of a tool's result. A note replaces each block that the model cannot read: the
-    /// result stays in the history, so refusing it would end the session.
-    pub(crate) fn into_result(self, at: &str) -> Result<String, ApiError> {
-        let mut texts = Vec::new();
-        for (i, mut block) in self.into_blocks().into_iter().enumerate() {
-            texts.push(block.take_text(&format!("{at}[{i}]"))?.unwrap_or_else(|| block.note()));
-        }
-        Ok(texts.concat())
-    }
-
     /// All text, blocks joined. `at` is the path of the content.
-    pub(crate) fn into_text(self, at: &str) -> Result<String, ApiError> {
+    pub(crate) fn into_text(
+        self,
+        at: &str,
+        ignored: &mut Vec<Outcome>,
+    ) -> Result<String, ApiError> {
         let mut texts = Vec::new();
         for (i, block) in self.into_blocks().into_iter().enumerate() {
-            texts.push(block.into_text(&format!("{at}[{i}]"))?);
+            texts.push(block.into_text(&format!("{at}[{i}]"), ignored)?);
         }
         Ok(texts.concat())
     }
 }
 
 impl Block {
-    /// The text of a block; one that the model cannot read is refused.
-    pub(crate) fn into_text(mut self, at: &str) -> Result<String, ApiError> {
-        self.take_text(at)?.ok_or_else(|| match self.kind.as_str() {
-            kind if MEDIA.contains(&kind) => ApiError::field(
-                at,
-                format_args!("this model reads text only, not content of type `{kind}`"),
-            ),
-            other => ApiError::field(
-                &format!("{at}.type"),
-                format_args!("content of type `{other}` is not allowed here"),
-            ),
-        })
+    /// The text of a block. A note replaces one that the model cannot read: it stays in the history, so
+    /// refusing it would end the session.
+    pub(crate) fn into_text(
+        mut self,
+        at: &str,
+        ignored: &mut Vec<Outcome>,
+    ) -> Result<String, ApiError> {
+        Ok(self.take_text(at, ignored)?.unwrap_or_else(|| {
+            let why =
+                format!("this model reads text only, so a note replaces the {:.64}", self.kind);
+            ignored.push(Outcome::rejected(at, why));
+            self.note()
+        }))
     }
 
     fn note(&self) -> String {
-        format!("[{}: this model reads text only]", self.kind)
+        format!("[{:.64}: this model reads text only]", self.kind)
     }
 
     /// `None` if the model cannot read the block.
-    fn take_text(&mut self, at: &str) -> Result<Option<String>, ApiError> {
+    fn take_text(
+        &mut self,
+        at: &str,
+        ignored: &mut Vec<Outcome>,
+    ) -> Result<Option<String>, ApiError> {
         let missing = |field: &str| ApiError::field(&format!("{at}.{field}"), "missing field");
         Ok(Some(match self.kind.as_str() {
             "" => return Err(missing("type")),
@@ -224,20 +212,25 @@ impl Block {
                 self.text.take().ok_or_else(|| missing("text"))?
             }
             "refusal" => self.refusal.take().ok_or_else(|| missing("refusal"))?,
-            "document" | "search_result" => return self.take_document(at),
-            "compaction" => self.take_document(at)?.map(|text| text + "\n\n").unwrap_or_default(),
-            "container_upload" => self.note(),
+            "document" | "search_result" => return self.take_document(at, ignored),
+            "compaction" => {
+                self.take_document(at, ignored)?.map(|text| text + "\n\n").unwrap_or_default()
+            }
             kind if SILENT.contains(&kind) || kind.ends_with("_tool_result") => String::new(),
             _ => return Ok(None),
         }))
     }
 
     /// The text of a document, under its title, source and context if it has any.
-    fn take_document(&mut self, at: &str) -> Result<Option<String>, ApiError> {
+    fn take_document(
+        &mut self,
+        at: &str,
+        ignored: &mut Vec<Outcome>,
+    ) -> Result<Option<String>, ApiError> {
         let source = *self.source.take().unwrap_or_default();
         let text = match (source["type"].as_str(), source["data"].as_str(), self.content.take()) {
             (Some("text"), Some(data), _) => data.to_owned(),
-            (_, _, Some(content)) => content.into_result(&format!("{at}.content"))?,
+            (_, _, Some(content)) => content.into_text(&format!("{at}.content"), ignored)?,
             (Some("content"), ..) => match &source["content"] {
                 Value::Array(parts) => parts
                     .iter()

@@ -26,6 +26,8 @@ pub(crate) enum Kind {
     NoPath,
     /// The path exists, the method does not.
     NoMethod,
+    /// A WebSocket was asked for. On this status Codex falls back to HTTP at once.
+    NoUpgrade,
     /// What is named by its id is not there.
     NotFound,
     /// The response to go on from is not there.
@@ -137,6 +139,7 @@ impl ApiError {
             (Kind::Invalid | Kind::TooLong { .. } | Kind::NoPrevious, _) => StatusCode::BAD_REQUEST,
             (Kind::NoModel | Kind::NoPath | Kind::NotFound, _) => StatusCode::NOT_FOUND,
             (Kind::NoMethod, _) => StatusCode::METHOD_NOT_ALLOWED,
+            (Kind::NoUpgrade, _) => StatusCode::UPGRADE_REQUIRED,
             (Kind::TooLarge, _) => StatusCode::PAYLOAD_TOO_LARGE,
             (Kind::Late, _) => StatusCode::REQUEST_TIMEOUT,
             (Kind::Unauthorised, _) => StatusCode::UNAUTHORIZED,
@@ -164,7 +167,7 @@ impl ApiError {
 
     fn openai(&self) -> Value {
         let (kind, code) = match self.kind {
-            Kind::Invalid | Kind::TooLarge | Kind::Late | Kind::NotFound => {
+            Kind::Invalid | Kind::TooLarge | Kind::Late | Kind::NotFound | Kind::NoUpgrade => {
                 ("invalid_request_error", None)
             }
             Kind::NoPrevious => ("invalid_request_error", Some("previous_response_not_found")),
@@ -185,9 +188,11 @@ impl ApiError {
 
     fn anthropic(&self, request: &str, streaming: bool) -> Value {
         let kind = match self.kind {
-            Kind::Invalid | Kind::TooLong { .. } | Kind::NoMethod | Kind::NoPrevious => {
-                "invalid_request_error"
-            }
+            Kind::Invalid
+            | Kind::TooLong { .. }
+            | Kind::NoMethod
+            | Kind::NoUpgrade
+            | Kind::NoPrevious => "invalid_request_error",
             Kind::NoModel | Kind::NoPath | Kind::NotFound => "not_found_error",
             Kind::TooLarge => "request_too_large",
             Kind::Late => "timeout_error",

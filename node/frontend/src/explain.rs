@@ -23,10 +23,10 @@ pub async fn prompt_of(
     cluster: Arc<dyn Cluster>,
     body: Value,
     volatile: VolatileLines,
+    tenant: TenantId,
 ) -> Result<(Prompt, crate::Want), String> {
     let work = move || {
         let bytes = body.to_string().into_bytes();
-        let tenant = TenantId::local();
         let caller = crate::keys::Caller { id: tenant.clone(), ..Default::default() };
         let seal = || Seal::of_reasoning(&cluster.sealing_secret(&tenant));
         let (mut ask, _) = Endpoint::guess(&body)

@@ -6,6 +6,8 @@ mod values;
 use crate::error::ApiError;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 use serde_json::error::Category;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
 
 /// An optional field that counts as absent if it has the wrong type. For fields that earlier
 /// releases ignored: a request that they accepted must not be refused.
@@ -51,12 +53,24 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     let mut reader = serde_json::Deserializer::from_slice(body);
     let value = match serde_path_to_error::deserialize(&mut reader) {
         Ok(value) => value,
-        Err(error) => return Err(describe(&error.path().to_string(), error.inner())),
+        Err(error) => {
+            let field = error.path().iter().next().map(ToString::to_string);
+            let is_deep = error.inner().to_string().starts_with(TOO_DEEP);
+            let shallow = field.filter(|_| is_deep).and_then(|field| without_value(body, field));
+            return shallow.ok_or_else(|| describe(&error.path().to_string(), error.inner()));
+        }
     };
     match reader.end() {
         Ok(()) => Ok(value),
         Err(error) => Err(describe(".", &error)),
     }
+}
+
+/// Reads a body with 0 as the value of a field, so that a field that nobody reads may be of any depth.
+fn without_value<T: DeserializeOwned>(body: &[u8], field: String) -> Option<T> {
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).ok()?;
+    fields.insert(field, serde_json::from_str("0").ok()?);
+    serde_json::from_slice(&serde_json::to_vec(&fields).ok()?).ok()
 }
 
 /// Reads a typed value out of an already parsed one; `at` is its path in the body.
@@ -112,6 +126,8 @@ const MANY: usize = 512 << 10;
 
 /// Deepest nesting of lists and objects: what the JSON reader follows on one thread's stack.
 pub(crate) const DEPTH_MAX: usize = 127;
+/// What that reader says beyond it.
+const TOO_DEEP: &str = "recursion limit exceeded";
 /// Parts of a path that are told of a body that is nested too deeply.
 const DEEP_PARTS: usize = 4;
 
@@ -119,7 +135,7 @@ fn describe(path: &str, error: &serde_json::Error) -> ApiError {
     let text = error.to_string();
     // serde_json appends the position; it is said in our own words or not at all.
     let text = plain(text.split(" at line ").next().unwrap_or_default());
-    if text == "recursion limit exceeded" {
+    if text == TOO_DEEP {
         let path: Vec<&str> = path.split('.').take(DEEP_PARTS).collect();
         let why = format_args!("JSON may be nested at most {DEPTH_MAX} levels deep").to_string();
         return located(&path.join("."), why);

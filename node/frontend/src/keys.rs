@@ -249,6 +249,15 @@ impl Keys {
         key.expires.is_none_or(|it| now <= it).then(|| key.role.clone())
     }
 
+    /// The tenant of an API key; `local` if no keys are required.
+    ///
+    /// # Errors
+    /// Why the key is refused.
+    pub fn tenant(&self, key: &str, now: UnixTime) -> Result<TenantId, &'static str> {
+        let ring = self.read();
+        if ring.is_closed() { ring.admit(key, now).map(|it| it.id) } else { Ok(TenantId::local()) }
+    }
+
     /// Whose key a request carries, as `Authorization: Bearer` or `x-api-key`.
     pub(crate) fn admit(&self, headers: &HeaderMap, now: UnixTime) -> Result<Caller, ApiError> {
         let ring = self.read();

@@ -22,6 +22,7 @@ mod content;
 mod controls;
 mod error;
 mod explain;
+mod extensions;
 mod format;
 mod json;
 mod keeper;

@@ -1,5 +1,7 @@
 //! The `nvext` envelope: what agents say about themselves, and what they ask to be told.
 
+mod dynamo;
+pub(crate) mod headers;
 pub(crate) mod outcome;
 
 use crate::cluster::Want;
@@ -7,9 +9,9 @@ use crate::content::CacheControl;
 use crate::error::ApiError;
 use crate::json;
 use outcome::Outcome;
-use protocol::id::NodeId;
+use protocol::id::{NodeId, SessionId};
 use protocol::plan::Needs;
-use protocol::prompt::{PromptSources, Resumed};
+use protocol::prompt::{Patience, PromptSources, Resumed};
 use protocol::time::Span;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -30,9 +32,22 @@ pub(crate) struct NvExt {
     pub(crate) max_age_ms: Option<u64>,
     /// Serve it there and nowhere else: a debugging aid.
     pub(crate) target: Option<NodeId>,
+    /// The same by [`NodeId::number`].
+    pub(crate) worker: Option<u64>,
     pub(crate) class: Option<String>,
+    /// A class that applies only if the operator has defined it.
+    pub(crate) usual_class: Option<String>,
     pub(crate) needs: Needs,
+    /// For a Python policy, as JSON text.
+    pub(crate) custom: Option<String>,
+    /// The session, unless a header names one.
+    pub(crate) session: Option<SessionId>,
+    /// The session's earlier prompts will not come again.
+    pub(crate) is_compacted: bool,
+    pub(crate) patience: Patience,
     pub(crate) extra: Extra,
+    /// Dynamo's fields that belong to other parts of the request.
+    others: Map<String, Value>,
 }
 
 /// `nvext.router`.
@@ -41,6 +56,7 @@ struct Targets {
     class: Option<String>,
     ttft_target: Option<f64>,
     itl_target: Option<f64>,
+    hints: Option<Map<String, Value>>,
 }
 
 /// `nvext.routing_constraints`.
@@ -61,6 +77,10 @@ pub(crate) struct AgentHints {
     pub(crate) speculative_prefill: Option<bool>,
     /// Old name of `priority`, used when that is absent.
     pub(crate) latency_sensitivity: Option<f64>,
+    /// Milliseconds until the next call.
+    pub(crate) iat: Option<f64>,
+    /// A guess of the session's calls.
+    pub(crate) total_requests: Option<u32>,
 }
 
 impl AgentHints {
@@ -92,6 +112,8 @@ pub(crate) struct Extra {
     pub(crate) route: bool,
     pub(crate) prompt_token_ids: bool,
     pub(crate) completion_token_ids: bool,
+    pub(crate) worker_id: bool,
+    pub(crate) stop_reason: bool,
     /// What became of every hint; of those in `nvext` that were not simply accepted it is told anyway.
     pub(crate) hints: bool,
 }
@@ -112,11 +134,29 @@ const KEYS: [&str; 11] = [
     "target",
     "tool_latency_ms",
 ];
-const HINT_KEYS: [&str; 5] =
-    ["priority", "osl", "strict_priority", "speculative_prefill", "latency_sensitivity"];
+const HINT_KEYS: [&str; 8] = [
+    "priority",
+    "osl",
+    "strict_priority",
+    "speculative_prefill",
+    "latency_sensitivity",
+    "prefix_id",
+    "iat",
+    "total_requests",
+];
+/// Most bytes of `nvext.router.hints`.
+const CUSTOM_MAX: usize = 4096;
 const RETENTION_KEYS: [&str; 4] = ["start", "end", "priority", "duration_ms"];
-const EXTRA_KEYS: [&str; 6] =
-    ["timing", "route", "hints", "token_ids", "completion_token_ids", "prompt_token_ids"];
+const EXTRA_KEYS: [&str; 8] = [
+    "timing",
+    "route",
+    "hints",
+    "token_ids",
+    "completion_token_ids",
+    "prompt_token_ids",
+    "worker_id",
+    "stop_reason",
+];
 
 /// Refuses `key` unless it is known, naming the known key it is most like.
 fn check_key(at: &str, key: &str, known: &[&str]) -> Result<(), ApiError> {
@@ -145,6 +185,10 @@ impl NvExt {
     pub(crate) fn read(envelope: Option<Map<String, Value>>) -> Result<Self, ApiError> {
         let mut read = Self::default();
         for (key, value) in envelope.unwrap_or_default() {
+            if dynamo::KEYS.contains(&key.as_str()) {
+                read.others.extend((!value.is_null()).then_some((key, value)));
+                continue;
+            }
             check_key("nvext", &key, &KEYS)?;
             if value.is_null() {
                 continue;
@@ -153,6 +197,9 @@ impl NvExt {
             match key.as_str() {
                 "agent_hints" => {
                     check_keys(&at, &value, &HINT_KEYS)?;
+                    let id: Option<String> =
+                        json::typed(&format!("{at}.prefix_id"), value["prefix_id"].clone())?;
+                    read.session = id.as_deref().and_then(SessionId::new);
                     read.hints = json::typed(&at, value)?;
                 }
                 "cache_control" => {
@@ -173,8 +220,12 @@ impl NvExt {
                     })?);
                 }
                 "router" => {
-                    check_keys(&at, &value, &["class", "ttft_target", "itl_target"])?;
-                    let Targets { class, ttft_target, itl_target } = json::typed(&at, value)?;
+                    check_keys(&at, &value, &["class", "ttft_target", "itl_target", "hints"])?;
+                    let Targets { class, ttft_target, itl_target, hints } =
+                        json::typed(&at, value)?;
+                    read.custom = hints.map(|hints| Value::Object(hints).to_string());
+                    let bytes = read.custom.as_ref().map_or(0, String::len);
+                    crate::limits::at_most("nvext.router.hints", "bytes", bytes, CUSTOM_MAX)?;
                     (read.class, read.needs.ttft_ms, read.needs.itl_ms) =
                         (class, ttft_target, itl_target);
                 }
@@ -196,7 +247,13 @@ impl NvExt {
                         ));
                     }
                 }
-                _ => read.extra = Extra::read(&at, value)?,
+                _ => {
+                    let mut names: Vec<String> = json::typed(&at, value)?;
+                    let lacking =
+                        names.extract_if(.., |it| dynamo::LACKING_FIELDS.contains(&it.as_str()));
+                    read.others.extend(lacking.map(|name| (format!("{key}.{name}"), true.into())));
+                    read.extra = Extra::read(&at, &names)?;
+                }
             }
             read.needs.check().map_err(|why| ApiError::field(&at, why))?;
         }
@@ -211,21 +268,23 @@ impl NvExt {
             timing,
             route,
             target,
-            key: None,
+            worker: self.worker,
+            usual_class: self.usual_class.clone(),
             class: self.class.clone(),
             needs: self.needs.clone(),
-            has_quota: false,
-            in_bytes: false,
+            ..Want::default()
         }
     }
 }
 
 impl Extra {
-    fn read(at: &str, value: Value) -> Result<Self, ApiError> {
+    fn read(at: &str, names: &[String]) -> Result<Self, ApiError> {
         let mut extra = Self::default();
-        for name in json::typed::<Vec<String>>(at, value)? {
-            check_key(at, &name, &EXTRA_KEYS)?;
+        for name in names {
+            check_key(at, name, &EXTRA_KEYS)?;
             match name.as_str() {
+                "worker_id" => extra.worker_id = true,
+                "stop_reason" => extra.stop_reason = true,
                 "timing" => extra.timing = true,
                 "route" => extra.route = true,
                 "hints" => extra.hints = true,
@@ -255,6 +314,8 @@ pub(crate) struct Told {
     pub(crate) hints: Vec<Outcome>,
     /// Each time that the answer went on in another attempt.
     pub(crate) resumed: Vec<Value>,
+    /// The stop string that ended it.
+    pub(crate) stop_reason: Option<String>,
 }
 
 fn cached_tokens(PromptSources { gpu, dram, nvme, peer, .. }: PromptSources) -> Value {
@@ -286,8 +347,23 @@ impl Told {
                 "queue_ms": self.queue.as_ms(),
                 "ttft_ms": self.ttft.map(Span::as_ms),
                 "total_ms": self.total.as_ms(),
+                // Dynamo's names.
+                "prefill_wait_time_ms": self.queue.as_ms(),
+                "prefill_time_ms": self.ttft.map(|it| (it.as_ms() - self.queue.as_ms()).max(0.0)),
+                "total_time_ms": self.total.as_ms(),
+                "kv_hit_rate": f64::from(self.sources.cached()) / f64::from(self.sources.total().max(1)),
             });
             map.insert("timing".into(), timing);
+        }
+        if extra.worker_id {
+            let id = NodeId::parse(&self.serving_node).map(|node| node.number());
+            map.insert(
+                "worker_id".into(),
+                json!({ "prefill_worker_id": id, "decode_worker_id": id }),
+            );
+        }
+        if extra.stop_reason {
+            map.insert("stop_reason".into(), self.stop_reason.clone().into());
         }
         if extra.route {
             let mut route = json!({

@@ -1,11 +1,12 @@
-//! Answers that the client has begun: the last message of a Messages request is the assistant's.
+//! Answers that the client has begun: the last message is the assistant's, in Messages or with
+//! `continue_final_message`.
 //!
 //! The prompt is the history as the template writes it, cut behind the text that was begun: what
 //! the template puts after a finished message must not come yet.
 
 use crate::ask::{Ask, ToolChoice};
 use crate::cluster::ServedModel;
-use crate::error::ApiError;
+use crate::error::{ApiError, Dialect};
 use crate::markup::Opening;
 use model::Message;
 use serde_json::Value;
@@ -35,9 +36,11 @@ pub(crate) fn at(messages: &[Message], last: usize) -> Option<String> {
 ///
 /// # Errors
 /// The text ends with white space or is nothing else, or a form is demanded of the whole answer.
-pub(crate) fn checked(ask: &Ask) -> Result<(), ApiError> {
+pub(crate) fn checked(ask: &Ask, dialect: Dialect) -> Result<(), ApiError> {
     let (Some(at), Some(text)) = (&ask.continues, last_text(&ask.messages)) else { return Ok(()) };
-    if text.ends_with(char::is_whitespace) {
+    if text.trim().is_empty()
+        || dialect == Dialect::Anthropic && text.ends_with(char::is_whitespace)
+    {
         let why = "the final assistant message must not end with whitespace";
         return Err(ApiError::field(at, why));
     }

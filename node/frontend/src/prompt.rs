@@ -8,6 +8,7 @@ pub(crate) mod client;
 pub(crate) mod cuts;
 mod hints;
 pub(crate) mod session;
+pub(crate) mod truncate;
 
 use crate::ask::{Ask, Raw, SamplingAsk, ToolChoice};
 use crate::cluster::ServedModel;
@@ -22,6 +23,7 @@ use cache::{PrefixCache, Tokenised};
 use client::Client;
 use hints::Told;
 use model::{Message, RenderRequest, Tokenizer};
+use protocol::controls::ThinkingBudget;
 use protocol::hash::{ClientSalt, RoutingKey, Token};
 use protocol::id::{RequestId, TenantId};
 use protocol::prompt::{Limits, Prompt, Refusal, Sampling};
@@ -46,11 +48,13 @@ pub(crate) struct Who {
 }
 
 /// A request that is ready to be placed.
+#[derive(Clone)]
 pub(crate) struct Prepared {
     pub(crate) prompt: Prompt,
     pub(crate) shape: Shape,
     /// What became of the hints.
     pub(crate) outcomes: Vec<Outcome>,
+    pub(crate) budget: Option<ThinkingBudget>,
     /// As the cache has it, for as long as it does.
     pub(crate) tokenised: Weak<Tokenised>,
 }
@@ -122,7 +126,14 @@ fn read(
             look(&text)?;
             let large = text.len() > COUNTED_BYTES;
             let early = |fewest| if large { early(fewest) } else { Ok(()) };
-            (opening, cache.read(&served.model, key, text, early)?)
+            let tokenised = match ask.extensions.add_special {
+                Some(true) => {
+                    early(tokenizer.fewest(&text))?;
+                    Arc::new(Tokenised::whole(key, tokenizer.encode(&text, true)))
+                }
+                _ => cache.read(&served.model, key, text, early)?,
+            };
+            (opening, tokenised)
         }
         Some(raw) => {
             if let Raw::Text(text) = raw
@@ -130,7 +141,7 @@ fn read(
             {
                 early(tokenizer.fewest(text))?;
             }
-            let tokens = raw.tokens(tokenizer, true);
+            let tokens = raw.tokens(tokenizer, ask.extensions.add_special.unwrap_or(true));
             let unknown = |token: &&Token| token.0 as usize >= tokenizer.vocab_size();
             if let Some(token) = tokens.iter().find(unknown) {
                 let why =
@@ -150,13 +161,14 @@ fn read(
 /// Makes the prompt.
 pub(crate) fn prepare(
     ask: &Ask,
-    who: Who,
+    mut who: Who,
     served: &ServedModel,
     key: &RoutingKey,
     cache: &PrefixCache,
     client: &Client,
 ) -> Result<Prepared, ApiError> {
-    let extra = ask.nvext.extra;
+    let (extra, more) = (ask.nvext.extra, &ask.extensions);
+    who.session.id = who.session.id.or_else(|| ask.nvext.session.clone());
     if matches!(ask.raw, Some(Raw::Tokens(_)))
         || extra.prompt_token_ids
         || extra.completion_token_ids
@@ -172,30 +184,69 @@ pub(crate) fn prepare(
                 served.listed(served.context.saturating_sub(1)),
             )
         };
-        fits(served, below as usize).map(|_| ()).map_err(refused)
+        let counted = if more.keep_tokens.is_some() { below / truncate::CUT_TIMES } else { below };
+        fits(served, counted as usize).map(|_| ()).map_err(refused)
     };
     let Read { opening, tokenised } = read(ask, served, key, cache, client, |_| Ok(()), early)?;
+    let tokenised = truncate::tokens(ask, served, key, tokenised);
     let length = fits(served, tokenised.tokens.len())?;
     let room = served.context - length;
     let asked = ask.max_tokens.unwrap_or(u32::MAX);
     let callable = ask.callable();
     let constraint = constraint::of(ask, &callable, served, &tokenised.text, &opening);
+    let budget = thinking_budget(ask, served, &tokenised.text, &opening, constraint.is_some());
+    let inline = more.inline_reasoning.as_ref().filter(|_| callable.is_empty());
+    let echo =
+        more.echo.then(|| crate::tokenize::text(&tokenised.tokens, served.model.tokenizer()));
     let shape = Shape {
+        text: more.text.clone(),
+        echo: match &ask.raw {
+            Some(Raw::Text(text)) if more.echo => Some(text.clone()),
+            _ => echo.transpose()?,
+        },
         prompt_tokens: length.div_ceil(served.scale()),
         scale: served.scale(),
         format: served.format,
         tools: Tools::new(callable).only(ask.allowed.clone()),
         parallel_calls: ask.parallel_calls,
-        opening,
+        opening: if inline.is_some() { Opening::Plain } else { opening },
         stop: ask.stop.clone(),
         limit_is_context: asked > room,
     };
     let limit = asked.min(room);
     let told = Told { ask, who: &who, served, tokenised: &tokenised, limit };
-    let (hints, outcomes) = told.hints();
+    let (hints, mut outcomes) = told.hints();
+    let budget = budget.unwrap_or_else(|outcome| {
+        outcomes.push(outcome);
+        None
+    });
+    let with_tools = more.inline_reasoning.as_ref().filter(|_| inline.is_none());
+    outcomes.extend(
+        with_tools
+            .map(|field| Outcome::rejected(field, "with tools, reasoning is always separate")),
+    );
+    if served.model.is_stand_in() {
+        let by_tokens = [
+            ("stop_token_ids", !more.stop_tokens.is_empty()),
+            ("truncate_prompt_tokens", more.keep_tokens.is_some()),
+        ];
+        let given = by_tokens.into_iter().filter_map(|(field, is_set)| is_set.then_some(field));
+        outcomes.extend(
+            given.map(|field| {
+                Outcome::rejected(field, "this model's server renders messages itself")
+            }),
+        );
+    }
     let mut controls = ask.controls.clone();
     let vocabulary = served.model.tokenizer().vocab_size();
     controls.logit_bias.retain(|(token, _)| (token.0 as usize) < vocabulary);
+    controls.options.min_tokens = controls.options.min_tokens.min(limit);
+    let ends = served.model.stop_tokens().iter().filter(|_| !controls.options.ignore_eos);
+    let further = more
+        .stop_tokens
+        .iter()
+        .filter(|it| (it.0 as usize) < vocabulary && !served.model.is_stand_in());
+    let stop_tokens = ends.chain(further).copied().collect();
     let prompt = Prompt {
         id: who.id,
         model: served.name.clone(),
@@ -206,11 +257,36 @@ pub(crate) fn prepare(
         salt: ask.nvext.cache_salt.as_deref().map(ClientSalt::of),
         sampling: sampling(&ask.sampling, who.seed),
         controls,
-        limits: Limits { max_tokens: limit, stop_tokens: served.model.stop_tokens().to_vec() },
+        limits: Limits { max_tokens: limit, stop_tokens },
         constraint,
         hints,
     };
-    Ok(Prepared { prompt, shape, outcomes, tokenised: Arc::downgrade(&tokenised) })
+    Ok(Prepared { prompt, shape, outcomes, budget, tokenised: Arc::downgrade(&tokenised) })
+}
+
+/// The limit for reasoning behind a prompt that ends in `text`, or why it cannot be enforced.
+fn thinking_budget(
+    ask: &Ask,
+    served: &ServedModel,
+    text: &str,
+    opening: &Opening,
+    is_constrained: bool,
+) -> Result<Option<ThinkingBudget>, Outcome> {
+    let Some((tokens, field)) = &ask.extensions.budget else { return Ok(None) };
+    let why = "the node cannot end this model's reasoning, or not within a constrained answer";
+    let (tokenizer, rejected) = (served.model.tokenizer(), || Outcome::rejected(field, why));
+    if served.model.is_stand_in() || served.format.tags().is_none() {
+        return Err(rejected());
+    }
+    let Some((opens, closes)) = constraint::reasoning(served, text, opening) else {
+        return Ok(None);
+    };
+    Ok(Some(ThinkingBudget {
+        tokens: *tokens,
+        opens: opens.and_then(|opens| tokenizer.token(opens)),
+        closes: tokenizer.token(closes).filter(|_| !is_constrained).ok_or_else(rejected)?,
+        closing: tokenizer.encode(&format!("\n{closes}\n\n"), false),
+    }))
 }
 
 /// The length of a prompt that leaves room for an answer.
@@ -235,10 +311,24 @@ fn render_messages(
     messages: &[Message],
     add_generation_prompt: bool,
 ) -> Result<String, ApiError> {
+    let tokenizer = served.model.tokenizer();
+    let quote = |all: &[Message]| all.iter().map(|it| it.quoted(tokenizer)).collect::<Vec<_>>();
+    let (mut quoted, tools) = (quote(messages), quote(shown_tools(ask)));
+    // An answer that the client has begun is the model's own text.
+    if let Some((last, own)) = quoted.last_mut().zip(messages.last())
+        && ask.continues.is_some()
+        && messages.len() == ask.messages.len()
+    {
+        *last = own.clone();
+    }
+    let variable = |(name, value): &(String, Value)| {
+        (name.clone(), tokenizer.quote_json(value).unwrap_or_else(|| value.clone()))
+    };
+    let variables: Vec<_> = ask.variables.values.iter().map(variable).collect();
     let request = RenderRequest {
-        messages,
-        tools: shown_tools(ask),
-        variables: &ask.variables.values,
+        messages: &quoted,
+        tools: &tools,
+        variables: &variables,
         add_generation_prompt,
     };
     let template = served.model.template();

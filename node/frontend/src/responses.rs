@@ -1,5 +1,6 @@
 //! The Responses dialect.
 
+mod compaction;
 mod history;
 mod item;
 pub(crate) mod record;
@@ -44,6 +45,10 @@ pub(crate) struct Echo {
     /// Why it is not kept though it should be.
     unkept: Option<String>,
     tools: ToolTable,
+    /// Seals the answer, if that is the summary of a compaction.
+    summary: Option<Seal>,
+    /// The items that `/v1/responses/compact` returns before it.
+    beside_summary: Option<Vec<Value>>,
 }
 
 /// A response is kept if what is to be kept of its request takes at most so much memory as this
@@ -66,6 +71,11 @@ impl Frame {
         format!("resp_{}", self.request)
     }
 
+    /// Whether an answer ended before the model had ended it. A part of a summary is better than none.
+    fn is_cut(&self, ending: &Ending) -> bool {
+        matches!(ending.reason, Reason::Length | Reason::ContextFull) && self.echo.summary.is_none()
+    }
+
     /// The response object.
     fn object(&self, status: Status<'_>, output: &[Value]) -> Value {
         let mut object = Map::new();
@@ -82,7 +92,7 @@ impl Frame {
                 ("failed", Value::Null, error.clone(), used, Value::Null)
             }
             Status::Ended(ending) => {
-                let (word, incomplete) = match is_cut(ending) {
+                let (word, incomplete) = match self.is_cut(ending) {
                     true => ("incomplete", json!({ "reason": "max_output_tokens" })),
                     false => ("completed", Value::Null),
                 };
@@ -107,7 +117,13 @@ impl Frame {
         nvext: Option<Value>,
         standing: &Standing,
     ) -> Value {
-        let mut object = self.object(Status::Ended(ending), output);
+        let mut object = match &self.echo.beside_summary {
+            None => self.object(Status::Ended(ending), output),
+            Some(kept) => json!({
+                "id": self.id(), "object": "response.compaction", "created_at": self.created,
+                "output": ([kept, output].concat()), "usage": usage(&ending.usage),
+            }),
+        };
         if let Some(nvext) = nvext {
             object["nvext"] = nvext;
         }
@@ -179,11 +195,6 @@ fn mark(response: &mut Value, standing: &Standing) {
         }
     };
     response["nvext"]["stored"] = stored;
-}
-
-/// Whether an answer ended before the model had ended it.
-fn is_cut(ending: &Ending) -> bool {
-    matches!(ending.reason, Reason::Length | Reason::ContextFull)
 }
 
 fn usage(usage: &Usage) -> Value {

@@ -1,6 +1,7 @@
 //! The HTTP surface: paths to handlers, bodies to answers.
 
 mod body;
+mod choices;
 mod kept;
 mod missed;
 mod models;
@@ -21,6 +22,7 @@ use crate::error::{ApiError, Dialect, Kind};
 use crate::keeper::{self, Keeper, Remembered};
 use crate::keys::{Caller, Keys};
 use crate::misses::Misses;
+use crate::nvext::headers::Headers;
 use crate::prefill;
 use crate::prompt::cache::PrefixCache;
 use crate::prompt::client::Client;
@@ -38,7 +40,7 @@ use axum::response::Response;
 use axum::routing::{MethodRouter, get, post};
 use protocol::hash::{ClientSalt, RoutingKey};
 use protocol::id::{RequestId, TenantId};
-use protocol::kv::Blocks;
+use protocol::kv::{Blocks, Order};
 use protocol::prompt::Refusal;
 use protocol::trust::UnixTime;
 use serde_json::{Value, json};
@@ -89,6 +91,9 @@ const SMALL_BODY: usize = 16 << 10;
 
 /// Longest wait for a place to compile a schema, and longest time to compile it.
 const COMPILE_MAX: Duration = Duration::from_secs(3);
+
+/// Longest wait until all nodes have released a compacted session, which then claims its new prompt.
+const RELEASE_WITHIN: Duration = Duration::from_millis(250);
 
 /// What all handlers share.
 struct App {
@@ -161,6 +166,7 @@ fn routes() -> Vec<(&'static str, MethodRouter<Arc<App>>)> {
         ("/v1/chat/completions", post(chat)),
         ("/v1/completions", post(completions)),
         ("/v1/responses", post(responses)),
+        ("/v1/responses/compact", post(compact)),
         ("/v1/responses/input_tokens", post(tokens::count_responses)),
         ("/v1/responses/{id}", get(kept::one).delete(kept::delete)),
         ("/v1/responses/{id}/input_items", get(kept::input_items)),
@@ -213,6 +219,10 @@ async fn responses(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Resp
     serve(app, Endpoint::Responses, headers, body).await
 }
 
+async fn compact(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
+    serve(app, Endpoint::Compact, headers, body).await
+}
+
 async fn serve(
     State(app): State<Arc<App>>,
     endpoint: Endpoint,
@@ -233,6 +243,7 @@ async fn serve(
 }
 
 /// A request that is read, rendered, tokenised and hashed.
+#[derive(Clone)]
 struct Ready {
     ask: Ask,
     style: Style,
@@ -248,6 +259,7 @@ pub(crate) fn resolve(
     ask: &mut Ask,
     caller: &Caller,
 ) -> Result<(ServedModel, RoutingKey), ApiError> {
+    ask.apply_dynamo_fields()?;
     let models = caller.visible(cluster.models());
     let served = match &ask.model {
         Some(name) => models::find(&models, name),
@@ -359,7 +371,7 @@ impl App {
             priority: tenant.priority,
             ceiling: tenant.ceiling,
         };
-        let (app, caller) = (self.clone(), tenant.clone());
+        let (app, caller, hints) = (self.clone(), tenant.clone(), Headers::of(headers));
         let bytes = body.len().saturating_add(recalled.bytes());
         let mut ready = self
             .prepared(bytes, move |client| {
@@ -367,8 +379,12 @@ impl App {
                 let volatile = &app.limits.volatile_lines;
                 let (mut ask, style) =
                     endpoint.read_on(&body, &app.bodies, &who.tenant, seal, recalled, volatile)?;
-                prefill::checked(&ask)?;
+                hints.apply(&mut ask);
+                prefill::checked(&ask, endpoint.dialect())?;
                 let (served, key) = app.resolve(&mut ask, &caller)?;
+                if ask.truncates {
+                    prompt::truncate::history(&mut ask, &served, &key, &app.cache, client);
+                }
                 let prepared = prompt::prepare(&ask, who, &served, &key, &app.cache, client)?;
                 Ok(Ready { ask, style, served, key, prepared })
             })
@@ -387,7 +403,26 @@ impl App {
             stream = ready.ask.stream,
             "serving"
         );
-        self.answer(id, ready, keeper, (tenant.key.clone(), counted.running.take()), arrived).await
+        if let Some(session) =
+            ready.prepared.prompt.session.clone().filter(|_| ready.ask.nvext.is_compacted)
+        {
+            let release = self.cluster.order(None, Order::Final(tenant.id.clone(), session));
+            let _ = tokio::time::timeout(RELEASE_WITHIN, release).await;
+        }
+        let payer = (tenant.key.clone(), counted.running.take().map(Arc::from));
+        if ready.ask.extensions.more_choices == 0 {
+            return self.answer(id, ready, keeper, payer, arrived).await;
+        }
+        let answers = (0..=ready.ask.extensions.more_choices).map(|nth| {
+            let mut ready = ready.clone();
+            let prompt = &mut ready.prepared.prompt;
+            if nth > 0 {
+                (prompt.id, prompt.sampling.seed) =
+                    (self.request(), prompt.sampling.seed ^ u64::from(nth));
+            }
+            self.answer(id, ready, keeper.clone(), payer.clone(), arrived)
+        });
+        choices::merge(futures::future::try_join_all(answers).await?, ready.ask.stream).await
     }
 
     /// Makes sure that the answer's constraint can be enforced, before anything is placed. A hostile
@@ -425,7 +460,7 @@ impl App {
         id: &RequestId,
         ready: Ready,
         keeper: Keeper,
-        (api_key, running): (String, Option<Box<dyn Send + Sync>>),
+        (api_key, running): (String, Option<Arc<dyn Send + Sync>>),
         arrived: Instant,
     ) -> Result<Response, ApiError> {
         let Ready { ask, style, served, key, prepared } = ready;
@@ -434,6 +469,10 @@ impl App {
             key: Some(api_key),
             has_quota: running.is_some(),
             in_bytes: served.model.is_stand_in(),
+            may_cut: !ask.stop.is_empty()
+                || ask.extensions.text.stop_patterns.is_some()
+                || !ask.parallel_calls,
+            budget: prepared.budget,
             ..ask.nvext.want(ask.stream)
         };
         let prompt = prepared.shape.prompt_tokens;
@@ -463,7 +502,8 @@ impl App {
             model: served.model.clone(),
             prompt: prepared.tokenised,
         };
-        let told = Untold { extra, hints: prepared.outcomes, miss, spoken, running };
+        let returns = ask.nvext.hints.total_requests > Some(1);
+        let told = Untold { extra, hints: prepared.outcomes, miss, spoken, running, returns };
         let mut answer =
             Answer::new(&self.cluster, prepared.prompt, want, translator, told, arrived);
         let model = ask.model.clone().unwrap_or(served.name);

@@ -1,10 +1,33 @@
 //! Stop strings over token borders: nothing of a stop string is ever shown.
 
+/// Bytes at the end of a text in which a pattern can match.
+const TAIL: usize = 1024;
+
+/// Regular expressions that end an answer. Matching takes linear time, whatever they are.
+#[derive(Clone, Debug)]
+pub(crate) struct Patterns(regex::Regex);
+
+impl Patterns {
+    pub(crate) fn new(patterns: &[String]) -> Result<Self, regex::Error> {
+        let all: Vec<String> = patterns.iter().map(|pattern| format!("(?:{pattern})")).collect();
+        regex::RegexBuilder::new(&all.join("|")).size_limit(256 << 10).build().map(Self)
+    }
+}
+
+impl PartialEq for Patterns {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_str() == other.0.as_str()
+    }
+}
+
 /// Looks for stop strings in a growing text.
 pub(crate) struct StopScanner {
     stops: Vec<String>,
     /// Text that may be the beginning of a stop string.
     held: String,
+    /// With the end of the text so far. Their matches cannot be held back, so they stay in the text.
+    patterns: Option<(Patterns, String)>,
+    has_cut: bool,
 }
 
 /// What may be shown after one push.
@@ -17,12 +40,34 @@ pub(crate) struct Scanned {
 
 impl StopScanner {
     pub(crate) fn new(stops: Vec<String>) -> Self {
-        Self { stops, held: String::new() }
+        Self { stops, held: String::new(), patterns: None, has_cut: false }
     }
 
-    /// Takes new text. The match that ends first wins (the longest among those), so that the
-    /// result does not depend on how the text is cut.
+    pub(crate) fn with(self, patterns: Option<Patterns>) -> Self {
+        Self { patterns: patterns.map(|it| (it, String::new())), ..self }
+    }
+
+    /// Whether a stop string was cut from the text.
+    pub(crate) fn has_cut(&self) -> bool {
+        self.has_cut
+    }
+
+    /// Takes new text.
     pub(crate) fn push(&mut self, text: &str) -> Scanned {
+        let mut scanned = self.scan(text);
+        self.has_cut = scanned.stop.is_some();
+        if let Some((patterns, tail)) = self.patterns.as_mut().filter(|_| !self.has_cut) {
+            tail.drain(..tail.floor_char_boundary(tail.len().saturating_sub(TAIL)));
+            tail.push_str(text);
+            scanned.stop = patterns.0.find(tail).map(|found| found.as_str().into());
+            scanned.text.extend(scanned.stop.as_ref().map(|_| std::mem::take(&mut self.held)));
+        }
+        scanned
+    }
+
+    /// The match that ends first wins (the longest among those), so that the result does not depend
+    /// on how the text is cut.
+    fn scan(&mut self, text: &str) -> Scanned {
         if self.stops.is_empty() {
             return Scanned { text: text.to_owned(), stop: None };
         }

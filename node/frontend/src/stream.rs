@@ -6,7 +6,7 @@
 use crate::format::Format;
 use crate::logprobs::{Aligner, Scored};
 use crate::markup::{Markup, Opening};
-use crate::stop::StopScanner;
+use crate::stop::{Patterns, StopScanner};
 use crate::tools::Tools;
 use model::{DecodeStream, Tokenizer};
 use protocol::hash::Token;
@@ -93,6 +93,21 @@ pub(crate) struct Shape {
     pub(crate) stop: Vec<String>,
     /// The token limit is the context's, not the client's.
     pub(crate) limit_is_context: bool,
+    pub(crate) text: TextOptions,
+    /// Comes before the answer's own text.
+    pub(crate) echo: Option<String>,
+}
+
+/// How tokens become the text of an answer. The default is what the vendors do.
+#[derive(Clone, Debug, PartialEq, Default)]
+pub(crate) struct TextOptions {
+    /// The answer ends where its text matches one of these.
+    pub(crate) stop_patterns: Option<Patterns>,
+    /// The stop string stays in the text.
+    pub(crate) keeps_stop: bool,
+    /// Control tokens are spelt out.
+    pub(crate) keeps_special: bool,
+    pub(crate) hides_reasoning: bool,
 }
 
 /// What one stream item led to, beside pieces.
@@ -124,7 +139,7 @@ impl Translator {
         Self {
             tokenizer: tokenizer.clone(),
             decoder: Some(tokenizer.decode_stream()),
-            stop: StopScanner::new(shape.stop.clone()),
+            stop: StopScanner::new(shape.stop.clone()).with(shape.text.stop_patterns.clone()),
             markup: Markup::new(shape.format, tools, shape.parallel_calls, opening),
             usage: Usage { prompt: shape.prompt_tokens, ..Usage::default() },
             aligner: None,
@@ -152,6 +167,7 @@ impl Translator {
         match item {
             StreamItem::Started(started) => {
                 self.usage.sources = started.prompt;
+                out.extend(self.shape.echo.clone().map(Piece::Text));
                 Step::Began(started)
             }
             StreamItem::Tokens(tokens) => {
@@ -179,6 +195,7 @@ impl Translator {
             }
             StreamItem::Failed(refusal) => Step::Failed(refusal),
             StreamItem::Resumed(_)
+            | StreamItem::Ignored(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => Step::More,
@@ -202,14 +219,19 @@ impl Translator {
     /// out: the format's own are read by their spelling.
     fn text_of(&mut self, token: Token) -> Option<String> {
         if self.tokenizer.is_special(token) {
-            return self.tokenizer.spelling(token).filter(|text| self.markup.has_mark(text));
+            let is_kept =
+                |text: &String| self.shape.text.keeps_special || self.markup.has_mark(text);
+            return self.tokenizer.spelling(token).filter(is_kept);
         }
         self.decoder.as_mut()?.push(token)
     }
 
     /// Takes text; an answer ends early at a stop string, or after the one call that is wanted.
     fn text(&mut self, text: &str, out: &mut Vec<Piece>) -> Option<Step> {
-        let scanned = self.stop.push(text);
+        let mut scanned = self.stop.push(text);
+        scanned.text.extend(
+            scanned.stop.as_deref().filter(|_| self.shape.text.keeps_stop && self.stop.has_cut()),
+        );
         self.parse(Some(&scanned.text), out);
         if self.markup.is_done() {
             return Some(self.ended(Reason::ToolCalls));
@@ -229,6 +251,9 @@ impl Translator {
         }
         if let Some(aligner) = &mut self.aligner {
             aligner.align(text.unwrap_or_default(), out.split_off(before), out);
+        }
+        if self.shape.text.hides_reasoning {
+            out.retain(|piece| !matches!(piece, Piece::Reasoning(_)));
         }
     }
 

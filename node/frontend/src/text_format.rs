@@ -30,6 +30,33 @@ pub(crate) struct Described {
     strict: Option<bool>,
 }
 
+/// Reads `response_format`, with the kinds that vLLM and llama.cpp add.
+pub(crate) fn of_response_format(format: Option<Value>) -> Result<Option<TextFormat>, ApiError> {
+    const AT: &str = "response_format";
+    #[derive(Deserialize)]
+    struct Format {
+        #[serde(rename = "type")]
+        kind: String,
+        json_schema: Option<Described>,
+        schema: Option<Value>,
+    }
+    let Some(format) = format else { return Ok(None) };
+    if format["type"] == "structural_tag" {
+        limits::schema(AT, Some(&format))?;
+        return Ok(Some(TextFormat { form: TextForm::Tag(format.to_string()), at: AT.into() }));
+    }
+    match crate::json::typed(AT, format)? {
+        Format { kind, json_schema: None, schema: schema @ Some(Value::Object(_)) }
+            if kind != "text" =>
+        {
+            read(AT, "json_schema", Some(Described { schema, strict: None }), AT, false)
+        }
+        Format { kind, json_schema, .. } => {
+            read(AT, &kind, json_schema, "response_format.json_schema", false)
+        }
+    }
+}
+
 /// Reads a format whose `type` is `kind`; `described` holds its schema and stands at `within`.
 /// Without `strict` a schema is exact if `exact`.
 pub(crate) fn read(

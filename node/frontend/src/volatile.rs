@@ -150,7 +150,8 @@ fn quote(line: &str) -> Arc<str> {
     line.split_at(line.floor_char_boundary(QUOTE_MAX)).0.into()
 }
 
-fn matches(pattern: &str, line: &str) -> bool {
+/// Whether a whole line matches a pattern, in which `*` stands for any text.
+pub(crate) fn matches(pattern: &str, line: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(rest) = parts.next().and_then(|first| line.strip_prefix(first)) else { return false };
     let Some(last) = parts.next_back() else { return rest.is_empty() };

@@ -12,6 +12,8 @@ use crate::talk::{Conversation, ToolCall};
 use assemble::{Assembler, Piece};
 use eventsource_stream::Eventsource;
 use futures::StreamExt;
+use reqwest::Method;
+use reqwest::header::{AUTHORIZATION, HeaderValue};
 use serde_json::{Map, Value, json};
 use std::time::{Duration, Instant};
 
@@ -61,6 +63,10 @@ pub struct Call {
     pub cache_salt: Option<String>,
     /// `nvext.target`: id of the node that must serve it.
     pub target: Option<String>,
+    /// Further fields of `nvext`; they replace those of the same name.
+    pub hints: Map<String, Value>,
+    /// Close the connection at the first content. The outcome then has neither error nor finish.
+    pub cancel: bool,
 }
 
 impl Call {
@@ -75,6 +81,8 @@ impl Call {
             session: None,
             cache_salt: None,
             target: None,
+            hints: Map::new(),
+            cancel: false,
         }
     }
 
@@ -88,6 +96,7 @@ impl Call {
         if let Some(target) = &self.target {
             nvext.insert("target".into(), json!(target));
         }
+        nvext.extend(self.hints.clone());
         Value::Object(nvext)
     }
 
@@ -238,6 +247,8 @@ impl Outcome {
 pub struct Client {
     http: reqwest::Client,
     deadline: Duration,
+    /// Marked as sensitive, so that `Debug` does not show the key.
+    authorization: Option<HeaderValue>,
 }
 
 impl Client {
@@ -246,12 +257,25 @@ impl Client {
         let http = common::http::plain().connect_timeout(Duration::from_secs(5)).build().map_err(
             |error| LoadError::Answer { url: "the HTTP client".into(), reason: error.to_string() },
         )?;
-        Ok(Self { http, deadline })
+        Ok(Self::with(http, deadline))
     }
 
     /// One that sends with this HTTP client, which may have TLS and an API key.
     pub fn with(http: reqwest::Client, deadline: Duration) -> Self {
-        Self { http, deadline }
+        Self { http, deadline, authorization: None }
+    }
+
+    /// One that shares this client's connections and sends an API key; none if that is no valid header.
+    pub(crate) fn with_key(&self, key: &str) -> Option<Self> {
+        let mut value = HeaderValue::from_str(&format!("Bearer {key}")).ok()?;
+        value.set_sensitive(true);
+        Some(Self { authorization: Some(value), ..self.clone() })
+    }
+
+    /// Begins a request, with the API key if there is one.
+    pub(crate) fn request(&self, method: Method, url: &str) -> reqwest::RequestBuilder {
+        let request = self.http.request(method, url);
+        self.authorization.iter().fold(request, |it, value| it.header(AUTHORIZATION, value))
     }
 
     /// Makes one call. Never fails itself: the outcome says what went wrong.
@@ -260,7 +284,8 @@ impl Client {
             Dialect::Chat => ("/v1/chat/completions", chat::read),
             Dialect::Messages => ("/v1/messages", messages::read),
         };
-        let mut request = self.http.post(format!("{}{path}", call.entry)).json(&call.body());
+        let mut request =
+            self.request(Method::POST, &format!("{}{path}", call.entry)).json(&call.body());
         if call.dialect == Dialect::Messages {
             request = request.header("anthropic-version", "2023-06-01");
         }
@@ -270,7 +295,7 @@ impl Client {
                 request = request.header("x-dynamo-parent-session-id", parent);
             }
         }
-        self.timed(request, read).await
+        self.timed(request, read, call.cancel).await
     }
 
     /// The same with a streamed body for `/v1/completions`.
@@ -280,18 +305,23 @@ impl Client {
         body: &Value,
         session: Option<&str>,
     ) -> Outcome {
-        let request = self.http.post(format!("{entry}/v1/completions")).json(body);
+        let request = self.request(Method::POST, &format!("{entry}/v1/completions")).json(body);
         let request =
             session.into_iter().fold(request, |it, name| it.header("x-dynamo-session-id", name));
-        self.timed(request, chat::read).await
+        self.timed(request, chat::read, false).await
     }
 
-    async fn timed(&self, request: reqwest::RequestBuilder, read: ReadEvent) -> Outcome {
+    async fn timed(
+        &self,
+        request: reqwest::RequestBuilder,
+        read: ReadEvent,
+        cancel: bool,
+    ) -> Outcome {
         let started = Instant::now();
         let mut assembler = Assembler::default();
         let end = match tokio::time::timeout(
             self.deadline,
-            Self::stream(request, read, started, &mut assembler),
+            Self::stream(request, read, cancel, started, &mut assembler),
         )
         .await
         {
@@ -305,6 +335,7 @@ impl Client {
     async fn stream(
         request: reqwest::RequestBuilder,
         read: ReadEvent,
+        cancel: bool,
         started: Instant,
         assembler: &mut Assembler,
     ) -> Result<(), CallError> {
@@ -323,7 +354,7 @@ impl Client {
                 None => return Err(CallError::BrokenOff("no terminal event".into())),
             };
             for piece in read(&event.data)? {
-                if assembler.take(piece, started.elapsed())? {
+                if assembler.take(piece, started.elapsed())? || cancel && assembler.has_content() {
                     return Ok(());
                 }
             }
@@ -341,7 +372,8 @@ impl Client {
         let url = format!("{entry}/v1/messages/count_tokens");
         let mut body = messages::body(conversation);
         body.insert("model".into(), json!(model));
-        let request = self.http.post(&url).header("anthropic-version", "2023-06-01").json(&body);
+        let request =
+            self.request(Method::POST, &url).header("anthropic-version", "2023-06-01").json(&body);
         let answer = self.ask(&url, request).await?;
         answer["input_tokens"].as_u64().ok_or_else(|| LoadError::Answer {
             url,
@@ -352,17 +384,27 @@ impl Client {
     /// Names of the models that a node serves (`GET /v1/models`).
     pub async fn models(&self, entry: &str) -> Result<Vec<String>, LoadError> {
         let url = format!("{entry}/v1/models");
-        let answer = self.ask(&url, self.http.get(&url)).await?;
+        let answer = self.get(&url).await?;
         let names = answer["data"].as_array().map_or(&[][..], Vec::as_slice);
         Ok(names.iter().filter_map(|model| model["id"].as_str().map(str::to_owned)).collect())
     }
 
     /// Any JSON document of a node.
     pub(crate) async fn get(&self, url: &str) -> Result<Value, LoadError> {
-        self.ask(url, self.http.get(url)).await
+        self.ask(url, self.request(Method::GET, url)).await
     }
 
-    async fn ask(&self, url: &str, request: reqwest::RequestBuilder) -> Result<Value, LoadError> {
+    /// Posts JSON and reads the JSON that comes back.
+    pub(crate) async fn post(&self, url: &str, body: &Value) -> Result<Value, LoadError> {
+        self.ask(url, self.request(Method::POST, url).json(body)).await
+    }
+
+    /// Sends a request for `url` and reads its JSON; a status other than success is an error.
+    pub(crate) async fn ask(
+        &self,
+        url: &str,
+        request: reqwest::RequestBuilder,
+    ) -> Result<Value, LoadError> {
         let fail = |reason: String| LoadError::Answer { url: url.to_owned(), reason };
         let response = request
             .timeout(Duration::from_secs(10).min(self.deadline))

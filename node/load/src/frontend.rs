@@ -6,7 +6,7 @@
 //! generator itself hardly matter; latencies are the clients' and do depend on both.
 
 mod bodies;
-mod cpu;
+pub(crate) mod cpu;
 mod echo;
 mod model;
 mod report;

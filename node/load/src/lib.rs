@@ -2,8 +2,8 @@
 //!
 //! [`fleet`] starts and kills processes of the node binary; [`client`] makes one streamed call in
 //! either dialect; [`agents`] says what agents send (pure, from a seed); [`drive`] lets them call;
-//! [`report`] and [`ceiling`] turn outcomes into figures; [`mod@bench`], [`demo`], [`mod@crash`] and
-//! [`mod@streams`] join these; [`frontend`] measures what a request costs a node.
+//! [`report`] and [`ceiling`] turn outcomes into figures; [`mod@bench`], [`demo`], [`mod@crash`],
+//! [`mod@soak`] and [`mod@streams`] join these; [`frontend`] measures what a request costs a node.
 //!
 //! [`replay`] plays traces, on running nodes or in the simulator.
 //!
@@ -22,6 +22,7 @@ pub mod fleet;
 pub mod frontend;
 pub mod replay;
 pub mod report;
+pub mod soak;
 pub mod streams;
 pub mod talk;
 

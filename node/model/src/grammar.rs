@@ -4,6 +4,7 @@
 //! answer through it. The arithmetic is llguidance's.
 
 mod cache;
+mod gbnf;
 mod guide;
 mod source;
 #[cfg(test)]

@@ -7,6 +7,7 @@ mod fewest;
 mod gguf;
 mod matcher;
 mod pieces;
+mod quotes;
 mod splitter;
 mod stream;
 #[cfg(test)]
@@ -42,6 +43,7 @@ struct Inner {
     fewest: Option<Fewest>,
     /// Where long texts are cut.
     pieces: Pieces,
+    quotes: quotes::Quotes,
 }
 
 impl fmt::Debug for Tokenizer {
@@ -83,11 +85,12 @@ impl Tokenizer {
         let table = ByteTable::new(&upstream, size);
         let fewest = table.as_ref().and_then(|table| Fewest::new(&upstream, table, size));
         let pieces = Pieces::new(&upstream, fewest.is_some());
-        Ok(Self { inner: Arc::new(Inner { upstream, special, table, fewest, pieces }) })
+        let quotes = quotes::Quotes::new(&upstream).map_err(|e| ModelError::tokenizer(path, e))?;
+        Ok(Self { inner: Arc::new(Inner { upstream, special, table, fewest, pieces, quotes }) })
     }
 
     /// The tokens of `text`. Special tokens written in the text (as rendered templates do) become
-    /// themselves. `add_special` adds what the tokenizer puts around every text (such as a
+    /// themselves, unless they are [quoted](Self::quote). `add_special` adds what the tokenizer puts around every text (such as a
     /// beginning of sequence): right for plain completions, wrong for rendered templates.
     pub fn encode(&self, text: &str, add_special: bool) -> Vec<Token> {
         let mut tokens = Vec::new();
@@ -98,7 +101,7 @@ impl Tokenizer {
     }
 
     fn encode_piece(&self, text: &str, add_special: bool) -> Vec<Token> {
-        match self.inner.upstream.encode_fast(text, add_special) {
+        match quotes::encode(&self.inner.upstream, text, add_special) {
             Ok(encoding) => encoding.get_ids().iter().copied().map(Token).collect(),
             // The library's splitting expressions give up on some pathological texts; halves of
             // them pass. A single character that cannot be encoded has no tokens.

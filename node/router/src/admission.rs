@@ -15,6 +15,12 @@
 //! with [`Refusal::Busy`]; a newcomer is refused itself unless it is of a higher class. One request
 //! larger than the token bound may wait alone.
 //!
+//! **Time.** A newcomer that would have to wait is refused if its client would leave first, or if the
+//! engine is overloaded: see [`overload`].
+//!
+//! **Conversations.** A cached turn goes before other requests of its class, unless one in the queue
+//! starves. While conversations evict each other, uncached requests are held: see [`pacing`].
+//!
 //! **Prefills.** A guest engine queues what it cannot run yet, where it can no longer be reordered.
 //! So with [`Config::prefill_tokens`] only about one step's work is admitted beyond the requests
 //! that have their first token: 32 short prompts, and long ones up to that many tokens. Short and
@@ -39,11 +45,13 @@
 use protocol::event::EngineLoad;
 use protocol::id::RequestId;
 use protocol::machine::Machine;
-use protocol::prompt::Refusal;
+use protocol::prompt::{Patience, Refusal};
 use protocol::time::{Span, Time};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+pub mod overload;
+pub mod pacing;
 mod preemption;
 mod shares;
 #[cfg(test)]
@@ -91,7 +99,8 @@ pub enum In {
     Arrive(Arrival),
     /// An admitted request found no KV slots.
     Short(RequestId),
-    /// It wants to look for them again; answered by another [`Out::Admit`].
+    /// It wants to look for them again, which another [`Out::Admit`] answers. From a request that
+    /// waits, it only says that time has passed.
     Again(RequestId),
     /// It has them.
     Leased(RequestId),
@@ -118,6 +127,12 @@ pub struct Arrival {
     pub priority: i32,
     /// Prompt tokens that are expected to be computed.
     pub uncached: u32,
+    /// The time that this takes on an idle engine.
+    pub prefill: Span,
+    /// Its place in its conversation.
+    pub turn: Turn,
+    /// How much longer its client waits.
+    pub patience: Patience,
     /// Tokens that it is expected to take in the engine's cache.
     pub tokens: u32,
     /// It must have the engine to itself.
@@ -128,6 +143,17 @@ pub struct Arrival {
     pub preemptible: bool,
     /// What its tenant is guaranteed.
     pub share: Option<Share>,
+}
+
+/// A request's place in its conversation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Turn {
+    /// No earlier turn is known.
+    First,
+    /// Most of its prompt is cached.
+    Cached,
+    /// Its earlier turns ran here, but must be computed again.
+    Evicted,
 }
 
 /// A tenant's guaranteed part of an engine.
@@ -148,8 +174,20 @@ impl Share {
 impl Arrival {
     /// With no priority and nothing special.
     pub fn new(id: RequestId, uncached: u32) -> Self {
-        let (tokens, alone, resumes, preemptible, share) = (uncached, false, false, true, None);
-        Self { id, strict: 0, priority: 0, uncached, tokens, alone, resumes, preemptible, share }
+        Self {
+            id,
+            strict: 0,
+            priority: 0,
+            uncached,
+            prefill: Span::ZERO,
+            turn: Turn::First,
+            patience: Patience::default(),
+            tokens: uncached,
+            alone: false,
+            resumes: false,
+            preemptible: true,
+            share: None,
+        }
     }
 
     fn class(&self) -> (u32, i32) {
@@ -204,6 +242,10 @@ pub struct Stats {
     pub waiting: u64,
     /// Their uncached tokens.
     pub waiting_tokens: u64,
+    /// Those of them that are held so that running conversations stay cached.
+    pub held: u64,
+    /// Their uncached tokens.
+    pub held_tokens: u64,
     /// Admitted so far.
     pub admitted: u64,
     /// Refused so far.
@@ -215,16 +257,16 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Requests that run or wait.
+    /// Requests that run, or wait for their turn.
     pub fn requests(&self) -> u64 {
-        self.running + self.waiting
+        self.running + self.waiting - self.held
     }
 
-    /// An engine's load with what waits for it in this queue.
+    /// An engine's load with what waits for it in this queue. Held requests delay no cached turn.
     pub fn add_to(&self, mut load: EngineLoad) -> EngineLoad {
         let add = |own: u32, more: u64| own.saturating_add(more.try_into().unwrap_or(u32::MAX));
-        load.waiting = add(load.waiting, self.waiting);
-        load.prefill_tokens = add(load.prefill_tokens, self.waiting_tokens);
+        load.waiting = add(load.waiting, self.waiting - self.held);
+        load.prefill_tokens = add(load.prefill_tokens, self.waiting_tokens - self.held_tokens);
         load
     }
 }
@@ -251,6 +293,8 @@ pub struct Queue {
     arrivals: u64,
     /// Smoothed time that a request runs, milliseconds; 0 before the first has ended.
     runs_ms: f64,
+    overload: overload::Overload,
+    pacing: pacing::Pacing,
     stats: Stats,
 }
 
@@ -272,13 +316,18 @@ impl Queue {
             running_tokens_max: None,
             arrivals: 0,
             runs_ms: 0.0,
+            overload: overload::Overload::default(),
+            pacing: pacing::Pacing::default(),
             stats: Stats::default(),
         }
     }
 
     /// Counters and sizes.
     pub fn stats(&self) -> Stats {
+        let held = || self.waiting.values().filter(|it| self.pacing.applies_to(&it.arrival));
         Stats {
+            held: held().count() as u64,
+            held_tokens: held().map(|it| u64::from(it.arrival.uncached)).sum(),
             running: self.running.len() as u64,
             waiting: self.waiting.len() as u64,
             waiting_tokens: self.tokens,
@@ -302,12 +351,14 @@ impl Queue {
             return;
         }
         self.arrivals += 1;
+        self.pacing.arrived(&arrival, now);
         let class = (arrival.strict, arrival.rank(), Reverse(self.arrivals));
         let entry = Waiting { arrival, key: self.key(now, &arrival), class, arrived: now };
         self.order.insert(entry.key, arrival.id);
         self.classes.insert(class, arrival.id);
         self.waiting.insert(arrival.id, entry);
         self.tokens += u64::from(arrival.uncached);
+        self.refuse_late(now, arrival.id, outbox);
         self.admit(now, outbox);
         self.shed(outbox);
         // One that was shed may have kept others waiting.
@@ -345,7 +396,23 @@ impl Queue {
         };
         let running = self.running_by_tenant();
         let owed = waiting().find(|it| self.is_within_share(&it.arrival, &running, 1));
-        owed.or_else(|| waiting().find(|it| !self.is_held(&it.arrival, it.arrived, now))).copied()
+        let open = || {
+            waiting()
+                .filter(|it| !self.is_held(&it.arrival, it.arrived, now) && !self.is_paced(it, now))
+        };
+        let first = || {
+            let first = open().next()?;
+            let starves = |it: &Waiting| now.since(it.arrived) >= self.config.starvation;
+            let passes = |it: &&Waiting| {
+                it.arrival.turn == Turn::Cached && it.arrival.class() == first.arrival.class()
+            };
+            // One that pacing has let go would otherwise wait twice.
+            let stays = first.arrival.resumes
+                || self.pacing.applies_to(&first.arrival)
+                || open().any(starves);
+            Some(open().find(passes).filter(|_| !stays).unwrap_or(first))
+        };
+        owed.or_else(first).copied()
     }
 
     fn has_room_for(&self, arrival: &Arrival) -> bool {
@@ -370,6 +437,7 @@ impl Queue {
                 self.prefills.insert(id, weight);
                 *self.prefill_sum(weight) += weight;
             }
+            self.pacing.admitted(&arrival, now);
             self.stats.admitted += 1;
             outbox.push(Out::Admit(id));
         }
@@ -390,11 +458,14 @@ impl Queue {
         while self.is_over()
             && let Some(id) = self.first_to_shed()
         {
-            let retry_after = self.retry_after();
-            self.take(id);
-            self.stats.refused += 1;
-            outbox.push(Out::Refuse(id, Refusal::Busy { retry_after }));
+            self.refuse(id, self.retry_after(), outbox);
         }
+    }
+
+    fn refuse(&mut self, id: RequestId, retry_after: Span, outbox: &mut Vec<Out>) {
+        self.take(id);
+        self.stats.refused += 1;
+        outbox.push(Out::Refuse(id, Refusal::Busy { retry_after }));
     }
 
     /// When those who wait now will have been admitted, at the measured pace; from 0.1 to 60 s.
@@ -405,13 +476,14 @@ impl Queue {
     }
 
     fn done(&mut self, now: Time, id: RequestId, outbox: &mut Vec<Out>) {
-        let Some(Running { since, .. }) = self.running.remove(&id) else {
+        let Some(ended) = self.running.remove(&id) else {
             return;
         };
+        self.overload.ended(&ended, self.running.len(), now);
         self.short.remove(&id);
         self.leaving.take_if(|leaving| *leaving == id);
         self.end_prefill(id);
-        let took = now.since(since).as_ms();
+        let took = now.since(ended.since).as_ms();
         self.runs_ms = if self.runs_ms > 0.0 { self.runs_ms * 0.9 + took * 0.1 } else { took };
         self.admit(now, outbox);
     }
@@ -453,6 +525,7 @@ impl Machine for Queue {
             }
             In::Started(id) => {
                 self.running.entry(id).and_modify(|running| running.started = Some(now));
+                self.overload.started();
                 self.end_prefill(id);
                 self.admit(now, outbox);
             }

@@ -107,7 +107,7 @@ pub(crate) struct Turn {
     /// Mean tokens of all answers.
     pub(crate) usual_output: f64,
     /// The share of the prompt that is its conversation's last prompt.
-    repeated: f64,
+    pub(crate) repeated: f64,
     /// How far conversations go on, from 0 to 1. Where they do not, an engine's past says nothing of its future.
     pub(crate) continuing: f64,
 }

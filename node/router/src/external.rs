@@ -27,6 +27,9 @@ struct Request {
     /// The hint, or what is expected without one.
     osl: u32,
     priority: i32,
+    tool_latency_ms: Option<f64>,
+    /// `nvext.router.hints` as JSON text.
+    hints: Option<String>,
 }
 
 /// How a request ended that was answered in full.
@@ -36,14 +39,21 @@ pub struct Outcome {
     time_s: f64,
     cached_tokens: u32,
     output_tokens: u32,
+    ttft_ms: f64,
+    latency_ms: f64,
 }
 
 impl Outcome {
-    /// Of the request that has just finished so.
-    pub fn new(id: RequestId, finish: &Finish, now: Time) -> Self {
-        let Finish { prompt, output_tokens, .. } = *finish;
-        let cached_tokens = prompt.cached();
-        Self { id: id.to_string(), time_s: seconds(now), cached_tokens, output_tokens }
+    /// Of the request that has just finished so, with the times of its arrival and of its first token.
+    pub fn new(id: RequestId, finish: &Finish, [arrived, first, now]: [Time; 3]) -> Self {
+        Self {
+            id: id.to_string(),
+            time_s: seconds(now),
+            cached_tokens: finish.prompt.cached(),
+            output_tokens: finish.output_tokens,
+            ttft_ms: first.since(arrived).as_ms(),
+            latency_ms: now.since(arrived).as_ms(),
+        }
     }
 }
 
@@ -74,6 +84,8 @@ impl Prices<'_> {
             tokens: self.query.tokens,
             osl: self.query.osl.unwrap_or(self.turn.output),
             priority: prompt.hints.priority,
+            tool_latency_ms: prompt.hints.tool_latency.map(protocol::time::Span::as_ms),
+            hints: prompt.hints.custom.clone(),
         };
         let candidates = self.priced.iter().map(|one| self.candidate(one.target, None, Some(one)));
         (!self.priced.is_empty()).then(|| Question { request, candidates: candidates.collect() })

@@ -1,15 +1,15 @@
 //! Nodes that a prompt goes to only if there is no other.
 
 use crate::{Loads, Placement};
-use protocol::controls::Controls;
+use protocol::constraint::Constraint;
 use protocol::id::NodeId;
 use protocol::prompt::{Prompt, Refusal};
-use protocol::wire::handshake::VERSION_MIN;
+use protocol::wire::handshake::{VERSION_6, VERSION_MIN};
 
 /// Calls `place` with the nodes to leave out, which always include `avoid`, until it succeeds.
 ///
 /// The `fallbacks` come after all others. The last resort is a node too old for the prompt's controls,
-/// which are then removed. A LoRA adapter is never removed: that would be another model's answer.
+/// which are then removed. A LoRA adapter or a constraint is never removed: that would be another answer.
 pub fn place_with_fallbacks(
     loads: &Loads,
     prompt: &mut Prompt,
@@ -21,14 +21,19 @@ pub fn place_with_fallbacks(
         [] => place(prompt, avoid),
         _ => place(prompt, &[avoid, fallbacks].concat()).or_else(|_| place(prompt, avoid)),
     };
-    let needed = prompt.controls.version();
-    if needed <= VERSION_MIN {
-        return without(avoid);
-    }
-    match without(&[avoid, &loads.older_than(needed)].concat()) {
-        Err(_) if prompt.controls.lora.is_none() => {
-            without(avoid).inspect(|_| prompt.controls = Controls::default())
+    let oldest = prompt.constraint.as_ref().map_or(VERSION_MIN, Constraint::version);
+    let oldest = if prompt.controls.lora.is_some() { oldest.max(VERSION_6) } else { oldest };
+    let mut version = prompt.controls.version().max(oldest);
+    loop {
+        let older = if version > VERSION_MIN { loads.older_than(version) } else { Vec::new() };
+        match without(&[avoid, &older].concat()) {
+            Err(_) if version > oldest => version -= 1,
+            Err(_) if version > VERSION_6 && without(avoid).is_ok() => {
+                let why = "the nodes that serve this model run an older release, which enforces only \
+                           JSON; upgrade them";
+                return Err(Refusal::Unsupported(why.into()));
+            }
+            placed => return placed.inspect(|_| prompt.controls.reduce_to(version)),
         }
-        placed => placed,
     }
 }

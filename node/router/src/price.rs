@@ -64,6 +64,12 @@ pub struct Placement {
 }
 
 impl Placement {
+    /// Whether most of the prompt is cached, or was placed before.
+    pub fn is_known(&self) -> bool {
+        self.turn.repeated >= 0.5
+            || self.placed.plan.estimate.computed_tokens <= self.turn.tokens / 2
+    }
+
     /// When an attempt's first token is expected, counted from its arrival.
     pub(crate) fn ttft(estimate: &Estimate) -> Span {
         Span::from_ms(f64::from(estimate.queue_ms.max(estimate.onboard_ms) + estimate.prefill_ms))

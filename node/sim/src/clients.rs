@@ -39,7 +39,8 @@ pub(crate) struct Open {
     pub(crate) host: usize,
     pub(crate) life: u64,
     pub(crate) asked_at: Time,
-    pub(crate) started: bool,
+    /// When its first token came.
+    pub(crate) started: Option<Time>,
     stop: Stop,
     serving: Option<NodeId>,
     reader: Reader,
@@ -68,6 +69,8 @@ pub(crate) struct Question<'a> {
     /// The first so many tokens are pinned.
     pub(crate) pinned: Option<u32>,
     pub(crate) tools: Tools,
+    /// It is not the first turn of its conversation.
+    pub(crate) follows: bool,
 }
 
 /// A turn's part in an agent's loop.
@@ -141,13 +144,13 @@ impl World {
         let w = &self.clients.workload;
         let (priorities, slow, vanishing) = (w.priorities, w.slow_readers, w.vanishing);
         let (hidden, pin_turns, hinted) = (w.priorities_hidden, w.pin_turns, w.tool_hints);
-        let osl_scale = w.osl_scale;
+        let (osl_scale, patience) = (w.osl_scale, Span::millis(w.patience_ms));
         let dice = &mut self.clients.dice;
         let priority = match dice.share(priorities) {
             true => i32::try_from(dice.between(0, 10)).unwrap_or(5) - 5,
             false => 0,
         };
-        let reader = Reader::drawn(dice, slow, vanishing, question.max_tokens);
+        let reader = Reader::drawn(dice, slow, vanishing, question.max_tokens).within(patience);
         let claims = question.pinned.map(|end| RangeClaim {
             start: 0,
             end,
@@ -190,6 +193,8 @@ impl World {
                     .then(|| (f64::from(question.max_tokens) * osl_scale).ceil() as u32),
                 claims: claims.into_iter().chain(turn).collect(),
                 tool_latency: question.tools.latency.filter(|_| hinted),
+                // The entry node keeps this only for a prompt that it knows.
+                follows: question.follows,
                 ..Hints::default()
             },
         };
@@ -206,7 +211,7 @@ impl World {
             host: h,
             life,
             asked_at: now,
-            started: false,
+            started: None,
             stop: question.tools.stop,
             serving: None,
             reader,
@@ -264,13 +269,14 @@ impl World {
         let now = self.now;
         self.watch.item(now, id, &item);
         self.clients.samples.iter_mut().for_each(|samples| samples.item(now, id, &item));
-        if let (Some(policy), StreamItem::Finished(finish)) = (&self.external, &item) {
-            policy.observe(&router::external::Outcome::new(id, finish, now));
-        }
         let Some(open) = self.clients.open.get_mut(&id) else { return };
+        if let (Some(policy), StreamItem::Finished(finish)) = (&self.external, &item) {
+            let times = [open.asked_at, open.started.unwrap_or(now), now];
+            policy.observe(&router::external::Outcome::new(id, finish, times));
+        }
         match &item {
             StreamItem::Started(started) => {
-                (open.started, open.serving) = (true, Some(started.serving_node));
+                (open.started, open.serving) = (Some(now), Some(started.serving_node));
                 let ttft = now.since(open.asked_at);
                 self.watch.first_token(ttft, started);
             }
@@ -279,6 +285,7 @@ impl World {
                 return self.client_failed(id, RETRY_AFTER, false);
             }
             StreamItem::Resumed(_)
+            | StreamItem::Ignored(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => return,

@@ -113,6 +113,7 @@ impl World {
         let engine = run::Engine {
             context: report.context,
             owns_kv: false,
+            ignored: Vec::new(),
             shares_kv: true,
             bucket,
             load: forwarded.then_some(report.load),

@@ -133,6 +133,8 @@ pub struct Workload {
     pub slow_readers: f64,
     /// Share of requests whose client goes away before the end (0).
     pub vanishing: f64,
+    /// Clients leave without a word if an answer takes so many milliseconds; 0 is never (0).
+    pub patience_ms: u64,
     /// Clients that write, read and delete replicated records, one call at a time each (2).
     pub clerks: u32,
     /// A trace's times are multiplied by this (1).
@@ -242,6 +244,7 @@ impl Default for Workload {
             tool_hints: false,
             slow_readers: 0.0,
             vanishing: 0.0,
+            patience_ms: 0,
             clerks: 2,
             trace_time_scale: 1.0,
             trace_shrink: 1,
@@ -399,6 +402,7 @@ impl Scenario {
         within("workload.output_tokens", w.output_tokens, 1, 4096, "1 to 4096")?;
         within("workload.osl_scale", w.osl_scale, 0.0, 1e4, "0 to 10000")?;
         within("workload.pause_max_ms", w.pause_max_ms, 0, 3_600_000, "0 to 3600000")?;
+        within("workload.patience_ms", w.patience_ms, 0, 3_600_000, "0 to 3600000")?;
         within("workload.pause_scale", w.pause_scale, 0.0, 100.0, "0 to 100")?;
         within("workload.trace_time_scale", w.trace_time_scale, 0.0, 1e6, "0 to 1000000")?;
         within("workload.trace_shrink", w.trace_shrink, 1, 512, "1 to 512")?;

@@ -105,6 +105,7 @@ impl World {
                 known: Vec::new(),
                 max_tokens: 4,
                 pinned: None,
+                follows: false,
             };
             self.ask(None, Some(h), question);
         }

@@ -82,6 +82,8 @@ fn requests(registry: &mut Registry, tally: &Tally) {
     let help = "Times that a stream went on in another attempt";
     counter(registry, "requests_resumed", help, load(&tally.resumed));
     counter(registry, "requests_broken", "Streams that ended in failure", load(&tally.broken));
+    let help = "Requests whose client left, or that ended at a stop string or their one tool call";
+    counter(registry, "requests_cancelled", help, load(&tally.cancelled));
     counter(
         registry,
         "output_tokens",

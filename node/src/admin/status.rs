@@ -193,6 +193,9 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
             .warnings
             .into_iter()
             .chain(all.values().flat_map(|engine| engine.warnings(pools)))
+            .chain(
+                all.values().filter_map(|it| Some(it.instance.as_ref()?.queue.warning()?.into())),
+            )
             .chain(sources.outdated.all().filter_map(|(_, warning)| warning))
             .chain(failures)
             .chain(sources.requests.transfer.warning())

@@ -69,6 +69,20 @@ impl Queue {
         self.lock().handle(input);
     }
 
+    /// What its operator should know.
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        let State { machine, clock, .. } = &*self.lock();
+        if machine.is_overloaded(clock.now()) {
+            Some(
+                "an engine is overloaded and refuses what would wait long; add nodes, or send less",
+            )
+        } else {
+            (machine.stats().held > 0).then_some(
+                "an engine's conversations evict each other, so uncached ones wait; add nodes, DRAM or NVMe",
+            )
+        }
+    }
+
     /// What runs and what waits.
     pub(crate) fn stats(&self) -> admission::Stats {
         self.lock().machine.stats()

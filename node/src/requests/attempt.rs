@@ -16,6 +16,7 @@ use protocol::machine::Machine;
 use protocol::op::{Grant, Kv, LeaseId};
 use protocol::prompt::{Refusal, StreamItem};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
@@ -79,7 +80,7 @@ pub(crate) struct Running {
     decisions: Option<mpsc::UnboundedReceiver<In>>,
     awaited: Awaited,
     out: Vec<Out>,
-    answer: Option<ServeAnswer>,
+    answers: VecDeque<ServeAnswer>,
 }
 
 impl Running {
@@ -94,7 +95,9 @@ impl Running {
         let spec = instance.engine.spec();
         let (prompt, routing) =
             (&request.prompt, local.catalog.namespace_on(spec, &request.prompt.model));
+        let ignored = prompt.controls.options.names().filter(|name| !instance.engine.takes(name));
         let engine = run::Engine {
+            ignored: ignored.map(str::to_owned).collect(),
             context: spec.context,
             owns_kv: spec.owns_kv,
             shares_kv: spec.shares_kv(),
@@ -120,7 +123,7 @@ impl Running {
             decisions: None,
             awaited,
             out,
-            answer: None,
+            answers: VecDeque::new(),
         };
         running.perform();
         Ok(running)
@@ -128,7 +131,7 @@ impl Running {
 
     /// The next answer; `None` after the last. May be dropped and called again.
     pub(crate) async fn next(&mut self) -> Option<ServeAnswer> {
-        while self.answer.is_none() && !self.run.is_over() {
+        while self.answers.is_empty() && !self.run.is_over() {
             let pause = self.run.deadline().map(|until| self.local.clock.until(until));
             let input = tokio::select! {
                 biased;
@@ -143,7 +146,7 @@ impl Running {
             }
             self.perform();
         }
-        self.answer.take()
+        self.answers.pop_front()
     }
 
     /// Sends all answers to the entry node.
@@ -182,7 +185,7 @@ impl Running {
                     self.perform();
                 }
                 Out::Abort => (self.awaited, self.ticket) = (Awaited::Nothing, None),
-                Out::Answer(answer) => self.answer = Some(answer),
+                Out::Answer(answer) => self.answers.push_back(answer),
             }
         }
         self.out = effects;

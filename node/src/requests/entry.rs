@@ -71,10 +71,28 @@ impl Requests {
     pub(crate) async fn route(&self, prompt: &Prompt, want: Want) -> Result<Route, Refusal> {
         let no_target = || Refusal::NoTarget { model: prompt.model.clone() };
         let (namespace, _) = self.local.catalog.routing(&prompt.model).ok_or_else(no_target)?;
-        let needs = self.config.load().placement.needs(want.class.as_deref(), want.needs);
-        let needs = needs.map_err(Refusal::Unsupported)?;
-        let (only, may_restart) = (want.target, !want.stream);
-        let mut route = Route { only, needs, may_restart, ..self.route_within(&namespace, prompt) };
+        let placement = &self.config.load_full().placement;
+        let class = want.class.or(want.usual_class.filter(|it| placement.classes.contains_key(it)));
+        let needs = placement.needs(class.as_deref(), want.needs).map_err(Refusal::Unsupported)?;
+        let worker = |number| {
+            let nodes = self.local.context.loads.nodes();
+            let why =
+                || format!("no node has the worker id {number}; see nvext.worker_id of an answer");
+            nodes
+                .keys()
+                .copied()
+                .find(|it| it.number() == number)
+                .ok_or_else(|| Refusal::Unsupported(why()))
+        };
+        let mut route = Route {
+            only: want.target.or(want.worker.map(worker).transpose()?),
+            needs,
+            may_restart: !want.stream,
+            may_cut: want.may_cut,
+            in_bytes: want.in_bytes,
+            budget: want.budget,
+            ..self.route_within(&namespace, prompt)
+        };
         if let Some(policy) = self.python.load_full().filter(|_| route.only.is_none()) {
             let now = self.local.clock.now();
             let question = self.local.context.price(prompt, &route, &[], now).question(prompt, now);
@@ -93,6 +111,7 @@ impl Requests {
         let mut meter = Meter::new(&self.usage, &prompt, &mut want, quotas);
         let last = prompt.session.clone().filter(|_| prompt.hints.session_final);
         let last = last.map(|session| protocol::kv::Order::Final(prompt.tenant.clone(), session));
+        let arrived = self.local.clock.now();
         let route = self.route(&prompt, want).await?;
         let (id, needed, mut out) = (prompt.id, prompt.controls.version(), Vec::new());
         let ask =
@@ -108,7 +127,7 @@ impl Requests {
         let _ = sink.try_send(first);
         let (serving_node, outcome) = std::mem::take(&mut asking.placed);
         let without_controls = asking.ask.prompt().controls.version() < needed;
-        let requests = self.clone();
+        let (requests, started) = (self.clone(), self.local.clock.now());
         self.jobs.request(async move {
             let item = |answer| {
                 let ServeAnswer::Item(item) = answer else { return None };
@@ -117,7 +136,11 @@ impl Requests {
                 if let StreamItem::Finished(finish) = &item
                     && let Some(policy) = &*requests.python.load()
                 {
-                    policy.observe(&Outcome::new(id, finish, requests.local.clock.now()));
+                    policy.observe(&Outcome::new(
+                        id,
+                        finish,
+                        [arrived, started, requests.local.clock.now()],
+                    ));
                 }
                 Some(item)
             };
@@ -335,6 +358,15 @@ impl Asking {
                     tracing::info!(%request, "a client is not reading its response; cancelling the request");
                 }
             }
+        }
+    }
+}
+
+impl Drop for Asking {
+    fn drop(&mut self) {
+        if !self.ask.is_over() {
+            Tally::count(&self.requests.tally.cancelled);
+            self.handle(In::Cancel);
         }
     }
 }

@@ -16,6 +16,8 @@ pub(crate) struct Tally {
     pub(crate) resumed: AtomicU64,
     /// Streams that ended in failure.
     pub(crate) broken: AtomicU64,
+    /// Requests whose client left, or that the frontend ended at a stop string or a tool call.
+    pub(crate) cancelled: AtomicU64,
     /// Prompt tokens of finished requests that entered here: gpu, dram, nvme, peer, computed.
     pub(crate) prompt: [AtomicU64; 5],
     /// Output tokens of those.
@@ -29,6 +31,7 @@ impl Tally {
             StreamItem::Started(_)
             | StreamItem::Tokens(_)
             | StreamItem::Logprobs(_)
+            | StreamItem::Ignored(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => {}

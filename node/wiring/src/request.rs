@@ -8,6 +8,7 @@
 pub mod ask;
 mod crashes;
 mod fallbacks;
+mod leaves;
 mod prefills;
 pub mod run;
 #[cfg(test)]
@@ -18,7 +19,9 @@ pub use run::Run;
 
 use arc_swap::ArcSwap;
 use crashes::Crashes;
+use leaves::Leaves;
 use prefills::Prefills;
+use protocol::controls::ThinkingBudget;
 use protocol::hash::RoutingKey;
 use protocol::id::{Incarnation, NodeId, Target, TenantId};
 use protocol::plan::Needs;
@@ -46,13 +49,29 @@ pub struct Route {
     pub may_split: bool,
     /// Its client sees only the whole answer, so that can begin again.
     pub may_restart: bool,
+    /// The frontend may end its answer, so a cancel does not show that its client has left.
+    pub may_cut: bool,
+    /// Its answer comes as bytes, so only its engine can count the tokens.
+    pub in_bytes: bool,
+    /// Where its reasoning is ended.
+    pub budget: Option<ThinkingBudget>,
 }
 
 impl Route {
     /// Anywhere.
     pub fn new(routing: [u8; 32], key: RoutingKey) -> Self {
-        let needs = Needs::default();
-        Self { routing, key, only: None, needs, chosen: None, may_split: true, may_restart: false }
+        Self {
+            routing,
+            key,
+            only: None,
+            needs: Needs::default(),
+            chosen: None,
+            may_split: true,
+            may_restart: false,
+            may_cut: false,
+            in_bytes: false,
+            budget: None,
+        }
     }
 }
 
@@ -73,6 +92,7 @@ pub struct Context {
     pub shares: ArcSwap<BTreeMap<String, u8>>,
     crashes: Crashes,
     prefills: Prefills,
+    leaves: Leaves,
     seed: u64,
     numbers: AtomicU64,
 }
@@ -95,6 +115,7 @@ impl Context {
             shares: ArcSwap::default(),
             crashes,
             prefills: Prefills::default(),
+            leaves: Leaves::default(),
             seed,
             numbers,
         }

@@ -81,6 +81,10 @@ impl<R: Borrow<ServeRequest>> ServeAsk<R> {
     /// Appends its encoding in the `version` agreed with the target.
     pub fn encode_onto(&self, out: &mut Vec<u8>, version: u16) -> Result<(), WireError> {
         let (beginning, keep_as, request) = (self.beginning, self.keep_as, self.request.borrow());
+        let Prompt { constraint, controls, hints, .. } = &request.prompt;
+        if controls.version() > version || constraint.iter().any(|it| it.version() > version) {
+            return Err(WireError::TooNew(version));
+        }
         if version == v5::VERSION {
             let request = v5::downgrade(request)?;
             return wire::encode_onto(out, &ServeAsk { beginning, keep_as, request });
@@ -89,7 +93,10 @@ impl<R: Borrow<ServeRequest>> ServeAsk<R> {
         if version == VERSION_6 {
             return wire::encode_onto(out, &ask);
         }
-        wire::encode_onto(out, &(ask, &request.nixl))
+        wire::encode_onto(
+            out,
+            &(ask, &request.nixl, &controls.options, hints.follows, hints.patience),
+        )
     }
 }
 
@@ -103,8 +110,11 @@ impl ServeAsk {
         if version == VERSION_6 {
             return wire::decode(bytes);
         }
-        let (ask, nixl): (Self, _) = wire::decode(bytes)?;
-        Ok(Self { request: ServeRequest { nixl, ..ask.request }, ..ask })
+        let (mut ask, nixl, options, follows, patience): (Self, _, _, _, _) = wire::decode(bytes)?;
+        let Prompt { controls, hints, .. } = &mut ask.request.prompt;
+        (controls.options, hints.follows, hints.patience) = (options, follows, patience);
+        ask.request.nixl = nixl;
+        Ok(ask)
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) struct ServeRequest {
 pub(super) fn downgrade(request: &serve::ServeRequest) -> Result<ServeRequest, WireError> {
     let serve::ServeRequest { prompt, placed, bounced, resumed, .. } = request.clone();
     // The answer so far becomes a part of the prompt, which only a grammar would notice.
-    if prompt.controls.version() > VERSION || resumed > 0 && prompt.constraint.is_some() {
+    if resumed > 0 && prompt.constraint.is_some() {
         return Err(WireError::TooNew(VERSION));
     }
     Ok(ServeRequest {
@@ -86,6 +86,7 @@ pub(super) fn answer(answer: serve::ServeAnswer) -> Option<serve::ServeAnswer> {
         Item(
             StreamItem::Resumed(_)
             | StreamItem::Logprobs(_)
+            | StreamItem::Ignored(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_),

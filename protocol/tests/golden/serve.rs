@@ -75,6 +75,7 @@ fn full_prompt() -> Prompt {
             parent: SessionId::new("agent-7"),
             session_final: true,
             tool_latency: Some(Span::millis(2500)),
+            ..Hints::default()
         },
     }
 }
@@ -148,6 +149,7 @@ fn with_controls() -> ServeRequest {
         logit_bias: vec![(Token(300), -100.0)],
         logprobs: Some(5),
         lora: Some("sql".into()),
+        ..Controls::default()
     };
     request
 }
@@ -169,6 +171,22 @@ fn controls_travel_in_version_6_and_are_never_dropped_silently() {
     let ask = whole(with_controls());
     assert_eq!(encode(&ask, 5), Err(WireError::TooNew(5)));
     assert_eq!(ServeAsk::decode(&encode(&ask, 6).unwrap(), 6), Ok(ask));
+}
+
+#[test]
+fn older_versions_lose_the_patience_and_refuse_options_and_newer_forms() {
+    let mut ask = whole(request());
+    ask.request.prompt.hints.follows = true;
+    ask.request.prompt.hints.patience.answer = Some(Span::secs(5));
+    assert_eq!(ServeAsk::decode(&encode(&ask, 6).unwrap(), 6), Ok(whole(request())));
+    let (mut with_options, mut with_regex) = (ask.clone(), ask);
+    with_options.request.prompt.controls.options.min_tokens = 3;
+    let form = Form::Text(TextForm::Regex("a+".into()));
+    with_regex.request.prompt.constraint = Some(Constraint { lead: Lead::None, form });
+    for ask in [with_options, with_regex] {
+        assert_eq!(encode(&ask, 6), Err(WireError::TooNew(6)));
+        assert_eq!(ServeAsk::decode(&encode(&ask, 7).unwrap(), 7), Ok(ask));
+    }
 }
 
 #[test]
@@ -242,6 +260,7 @@ pub(crate) fn cases() -> Vec<Case> {
             ("logprobs", StreamItem::Logprobs(vec![logprobs])),
             ("pins-end", StreamItem::PinsEnd(960)),
             ("held", StreamItem::Held(held())),
+            ("ignored", StreamItem::Ignored(vec!["min_tokens".into()])),
         ],
     ));
     cases.extend(numbered(
@@ -285,7 +304,13 @@ pub(crate) fn cases() -> Vec<Case> {
     ));
     cases.extend(numbered(
         "constraint-text",
-        vec![("json-object", TextForm::JsonObject), ("json-schema", json)],
+        vec![
+            ("json-object", TextForm::JsonObject),
+            ("json-schema", json),
+            ("regex", TextForm::Regex("a+".into())),
+            ("grammar", TextForm::Grammar("root ::= \"a\"".into())),
+            ("tag", TextForm::Tag("{}".into())),
+        ],
     ));
     cases.extend(numbered(
         "block-class",

@@ -187,6 +187,34 @@ async fn reasoning_split_characters_and_repeated_tokens_arrive_as_they_were_gene
 }
 
 #[tokio::test]
+async fn llama_cpp_takes_lengths_grammars_and_samplers_and_ollama_lists_them_as_rejected() {
+    let (bench, path) = written(&TALKER);
+    let Some([llama_cpp, ollama]) = both(&bench, &path, OLLAMA_CHATML).await else { return };
+    let ask = async |cluster: &Cluster, field: &str, value: Value| {
+        let body = json!({"prompt": "1", "max_tokens": 30, "temperature": 0, field: value});
+        cluster.post(0, "/v1/completions", &body).await
+    };
+    let cluster = Cluster::mixed(vec![llama_cpp.node("")]).await;
+    for (field, value, tokens) in [
+        ("typical_p", json!(0.5), 9..=9),
+        ("ignore_eos", json!(true), 30..=30),
+        ("min_tokens", json!(4), 9..=9),
+        ("min_tokens", json!(20), 20..=30),
+    ] {
+        let (_, answer) = ask(&cluster, field, value).await;
+        let length = answer["usage"]["completion_tokens"].as_u64().unwrap();
+        assert!(tokens.contains(&length) && answer["nvext"].is_null(), "{field}: {answer}");
+    }
+    let (_, chosen) = ask(&cluster, "guided_choice", json!(["Rome"])).await;
+    assert_eq!(chosen["choices"][0]["text"], "Rome", "{chosen}");
+    assert_eq!(ask(&cluster, "regex", json!("a")).await.0, 400);
+
+    let cluster = Cluster::mixed(vec![ollama.node("")]).await;
+    let (_, answer) = ask(&cluster, "min_tokens", json!(20)).await;
+    assert_eq!(answer["nvext"]["hints"][0]["hint"], "min_tokens", "{answer}");
+}
+
+#[tokio::test]
 async fn requests_that_outgrow_the_cache_that_llama_cpps_slots_share_wait_for_each_other() {
     let (_bench, path) = written(&TALKER);
     let Some(server) = Real::llama_cpp(ports().0, &["-m", &path, "-c", "2048"]).await else {
@@ -212,7 +240,8 @@ async fn answers_to_messages_that_outgrow_that_cache_begin_again() {
     std::fs::remove_file(&path).unwrap();
     let cluster = Cluster::mixed(vec![server.node("")]).await;
     let ask = async |letter: &str| {
-        let body = body(&cluster, &format!("{}3", letter.repeat(700)), 600, false);
+        let messages = json!([{"role": "user", "content": format!("{}3", letter.repeat(700))}]);
+        let body = json!({"messages": messages, "max_tokens": 600, "temperature": 0});
         cluster.post(0, "/v1/chat/completions", &body).await.1
     };
     for answer in join_all(["a", "b", "c", "d"].map(ask)).await {

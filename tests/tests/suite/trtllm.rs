@@ -40,7 +40,7 @@ impl Behind {
 
 #[tokio::test]
 async fn it_gets_token_ids_priorities_and_grammars_as_far_as_its_version_takes_them() {
-    let format = json!({"response_format": {"type": "json_object"}, "reasoning_effort": "none"});
+    let format = json!({"response_format": {"type": "json_object"}});
     let tools = json!({"tools": [{"type": "function", "function": {"name": "go"}}], "tool_choice": "required"});
     let logprobs = json!({"logprobs": true, "top_logprobs": 1});
     let urgent = json!({"nvext": {"agent_hints": {"priority": 16}, "extra_fields": ["completion_token_ids"]}});
@@ -52,10 +52,15 @@ async fn it_gets_token_ids_priorities_and_grammars_as_far_as_its_version_takes_t
         json!([300, 301, 302])
     );
     assert_eq!(new.fault(json!({})).await["last"]["priority"], 0.75);
-    for (more, kind) in [(&format, "json"), (&tools, "structural_tag")] {
+    let sent = async || new.fault(json!({})).await["last"]["response_format"]["type"].clone();
+    // This model may reason before a chat's answer, which takes a structural tag.
+    for more in [&format, &tools] {
         new.ask("Hi in JSON", more.clone()).await;
-        assert_eq!(new.fault(json!({})).await["last"]["response_format"]["type"], kind);
+        assert_eq!(sent().await, "structural_tag");
     }
+    let plain = json!({"prompt": "Hi", "max_tokens": 3, "guided_json": {"type": "object"}});
+    new.cluster.post(0, "/v1/completions", &plain).await;
+    assert_eq!(sent().await, "json");
     let (_, answer) = new.ask("Hi", logprobs.clone()).await;
     let first = &answer["choices"][0]["logprobs"]["content"][0];
     assert_eq!(

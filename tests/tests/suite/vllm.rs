@@ -214,6 +214,7 @@ pub(crate) async fn controls_reach_the_engine(cluster: &Cluster) {
     let called =
         ask(json!({"tools": tools, "tool_choice": "required", "parallel_tool_calls": false})).await;
     assert!(is_rome(&called["message"]["tool_calls"][0]["function"]["arguments"]), "{called}");
+    crate::extensions::lengths_and_forms_act(cluster).await;
 }
 
 pub(crate) async fn the_stream_of_a_killed_engine_goes_on_and_the_engine_comes_back(

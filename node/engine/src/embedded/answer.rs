@@ -12,6 +12,7 @@ use std::sync::Arc;
 /// What the embedded engine keeps for a sequence.
 pub(crate) struct Answer {
     adjuster: Adjuster,
+    min_tokens: usize,
     /// What the answer must look like, until its grammar is begun.
     constraint: Option<Constraint>,
     guided: Option<Guided>,
@@ -24,6 +25,7 @@ impl Answer {
         let asked = job.prompt.len().saturating_sub(job.resumed as usize);
         let (asked, answered) = job.prompt.split_at(asked);
         Self {
+            min_tokens: job.controls.options.min_tokens as usize,
             adjuster: Adjuster::new(std::mem::take(&mut job.controls), asked, answered),
             constraint: job.constraint.take(),
             guided: None,
@@ -47,7 +49,10 @@ impl Answer {
             Some(Next::Choose(mask)) => Some(mask),
         };
         let (sampling, position) = (&sequence.sampling, sequence.tokens().len());
-        let (logits, ends) = (self.adjuster.adjust(&self.logits), &sequence.limits.stop_tokens);
+        let (mut logits, ends) = (self.adjuster.adjust(&self.logits), &sequence.limits.stop_tokens);
+        for end in ends.iter().filter(|_| sequence.answer().len() < self.min_tokens) {
+            logits.to_mut().get_mut(end.0 as usize).into_iter().for_each(|it| *it = f32::MIN);
+        }
         let token = match mask {
             None => sampler::choose(&logits, sampling, position),
             Some(mask) => match sampler::choose_within(&logits, &mask, ends, sampling, position) {

@@ -13,7 +13,7 @@ use super::nixl::Handoff;
 use super::reply::{Error, Reply};
 use crate::api::Job;
 use model::Conversation;
-use protocol::controls::Logprobs;
+use protocol::controls::{Logprobs, Options};
 use protocol::hash::Token;
 use protocol::prompt::Refusal;
 use serde_json::{Map, Value, json};
@@ -26,6 +26,11 @@ pub(super) trait Dialect: Send + Sync {
 
     /// A job as a request. What the engine would ignore is refused.
     fn request(&self, call: &Call<'_>) -> Result<Request, Refusal>;
+
+    /// The options that it applies.
+    fn options(&self) -> &'static [&'static str] {
+        &[]
+    }
 
     /// The dialect in which the same server takes messages.
     fn for_messages(&self) -> Box<dyn Dialect>;
@@ -109,13 +114,23 @@ pub(super) struct Spelling {
     /// The value that turns this filter off.
     top_k: i64,
     repetition_penalty: &'static str,
+    /// The options that their Chat Completions take.
+    options: &'static [&'static str],
 }
 
-const VLLM: Spelling = Spelling { top_k: -1, repetition_penalty: "repetition_penalty" };
-const LLAMA_CPP: Spelling = Spelling { top_k: 0, repetition_penalty: "repeat_penalty" };
+const VLLM: Spelling = Spelling {
+    top_k: -1,
+    repetition_penalty: "repetition_penalty",
+    options: &["ignore_eos", "min_tokens"],
+};
+const LLAMA_CPP: Spelling = Spelling {
+    top_k: 0,
+    repetition_penalty: "repeat_penalty",
+    options: llama_cpp::OPTIONS.split_at(1).1,
+};
 
 /// All sampling fields are sent, because a model's files can change their defaults.
-fn sampling(job: &Job, Spelling { top_k, repetition_penalty }: Spelling) -> Value {
+fn sampling(job: &Job, Spelling { top_k, repetition_penalty, .. }: Spelling) -> Value {
     let (sampling, controls) = (job.sampling, &job.controls);
     let mut fields = json!({
         "temperature": sampling.temperature,
@@ -132,7 +147,21 @@ fn sampling(job: &Job, Spelling { top_k, repetition_penalty }: Spelling) -> Valu
     fields
 }
 
-/// The same for llama.cpp's sampler, whose penalties otherwise see only the last 64 tokens.
+/// Adds those of a job's options that have one of these names.
+fn add_options(fields: &mut Value, job: &Job, names: &[&str]) {
+    let Options { ignore_eos, min_tokens, native } = &job.controls.options;
+    let left = min_tokens.saturating_sub(job.resumed).min(job.limits.max_tokens);
+    let own = [
+        ("ignore_eos", ignore_eos.then(|| true.into())),
+        ("min_tokens", (left > 0).then(|| left.into())),
+    ];
+    let native = native.iter().map(|(name, json)| (name.as_str(), serde_json::from_str(json).ok()));
+    for field in own.into_iter().chain(native).filter(|(name, _)| names.contains(name)) {
+        add(fields, [field]);
+    }
+}
+
+/// The sampling fields of llama.cpp, whose penalties otherwise see only the last 64 tokens.
 fn llama_cpp_sampling(call: &Call<'_>) -> Value {
     let mut fields = sampling(call.job, LLAMA_CPP);
     let neutral = [("frequency_penalty", 0.0), ("presence_penalty", 0.0), ("repeat_penalty", 1.0)];

@@ -163,7 +163,17 @@ impl Running {
     }
 
     fn max_tokens(&self) -> u32 {
-        self.job.limits.max_tokens.min(self.shared.spec.context.saturating_sub(self.prompt_tokens))
+        let (Job { limits, controls, resumed, constraint, .. }, server) =
+            (&self.job, &self.shared.server);
+        let stops = server.quirks.stops_at_min_tokens
+            && server.takes == Takes::Tokens
+            && constraint.is_none();
+        let least = Some(controls.options.min_tokens.saturating_sub(*resumed))
+            .filter(|it| stops && *it > 0);
+        least
+            .unwrap_or(u32::MAX)
+            .min(limits.max_tokens)
+            .min(self.shared.spec.context.saturating_sub(self.prompt_tokens))
     }
 
     fn request(&self) -> Result<reqwest::RequestBuilder, Refusal> {
@@ -172,7 +182,12 @@ impl Running {
         let mut text = String::new();
         if server.takes != Takes::Tokens {
             let rest = job.prompt.strip_prefix(begins.as_slice()).filter(|rest| !rest.is_empty());
-            text = processor.tokenizer().source(rest.unwrap_or(&job.prompt));
+            let (tokenizer, tokens) = (processor.tokenizer(), rest.unwrap_or(&job.prompt));
+            text = if server.takes == Takes::Text {
+                tokenizer.source_quoted(tokens)
+            } else {
+                tokenizer.source(tokens)
+            };
         }
         let conversation = match (server.takes == Takes::Messages)
             .then(|| Conversation::read(&text))

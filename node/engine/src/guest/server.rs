@@ -28,6 +28,8 @@ pub(super) struct Quirks {
     pub(super) may_share_slots: bool,
     /// It ends a stream without a word when a token has come about 30 times in a row.
     pub(super) cuts_repeats: bool,
+    /// It can keep stop tokens only out of a whole request.
+    pub(super) stops_at_min_tokens: bool,
     /// It answers 400 for its own faults too.
     pub(super) blames_clients: bool,
 }

@@ -5,19 +5,19 @@ use crate::bodies::History;
 use crate::content::{CacheControl, Content, last_pin};
 use crate::controls;
 use crate::error::ApiError;
+use crate::extensions::{self, Rest};
 use crate::json::{self, Lenient};
 use crate::limits::{self, MESSAGES_MAX, TOOL_NAME_MAX, TOOLS_MAX, ToolNames};
 use crate::nvext::NvExt;
+use crate::nvext::outcome::Outcome;
 use crate::pairs::Pairs;
-use crate::text_format::{self, Described, Strict, TextFormat};
+use crate::text_format::{self, Strict};
 use crate::variables;
 use crate::volatile::VolatileLines;
 use model::Message;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
-
-/// Most stop strings.
-const STOP_MAX: usize = 4;
 
 #[derive(Deserialize)]
 struct ChatRequest {
@@ -34,27 +34,29 @@ struct ChatRequest {
     top_k: Option<i64>,
     min_p: Option<f64>,
     seed: Option<i64>,
-    n: Option<i64>,
     stop: Option<Stop>,
     stream: Option<bool>,
     stream_options: Option<StreamOptions>,
-    response_format: Option<ResponseFormat>,
+    response_format: Option<Value>,
     logprobs: Option<bool>,
     top_logprobs: Lenient<i64>,
     frequency_penalty: Lenient<f64>,
     presence_penalty: Lenient<f64>,
     repetition_penalty: Lenient<f64>,
-    logit_bias: Lenient<Map<String, Value>>,
+    logit_bias: Option<Value>,
     reasoning: Option<Value>,
     reasoning_effort: Lenient<String>,
     chat_template_kwargs: Lenient<Map<String, Value>>,
     cache_salt: Option<String>,
     nvext: Option<Map<String, Value>>,
+    #[serde(flatten)]
+    rest: Rest,
 }
 
 #[derive(Deserialize)]
 struct ChatMessage {
     role: String,
+    name: Option<IgnoredAny>,
     content: Option<Content>,
     refusal: Option<String>,
     tool_calls: Option<Vec<ChatCall>>,
@@ -70,12 +72,14 @@ struct ChatMessage {
 #[derive(Deserialize)]
 struct ChatCall {
     id: Option<String>,
+    #[serde(alias = "custom")]
     function: ChatFunction,
 }
 
 #[derive(Deserialize)]
 struct ChatFunction {
     name: String,
+    #[serde(alias = "input")]
     arguments: Option<Value>,
 }
 
@@ -126,16 +130,11 @@ enum Stop {
     Many(Vec<String>),
 }
 
-#[derive(Deserialize)]
-struct StreamOptions {
-    include_usage: Option<bool>,
-}
-
-#[derive(Deserialize)]
-struct ResponseFormat {
-    #[serde(rename = "type")]
-    kind: String,
-    json_schema: Option<Described>,
+#[derive(Deserialize, Default)]
+pub(crate) struct StreamOptions {
+    pub(crate) include_usage: Option<bool>,
+    #[serde(flatten)]
+    pub(crate) rest: Rest,
 }
 
 /// The effort in OpenRouter's `reasoning` object.
@@ -182,7 +181,8 @@ pub(crate) fn read_on(
         message.content = blocks.map(Content::Blocks);
         let at = format!("messages[{}]", history.len());
         let nth = history.messages.len();
-        let (message, pin) = read_message(message, &at, nth, &mut history.pairs)?;
+        let (message, pin) =
+            read_message(message, &at, nth, &mut history.pairs, &mut history.ignored)?;
         if !emptied {
             history.messages.push(message);
         }
@@ -194,7 +194,8 @@ pub(crate) fn read_on(
     let mut messages = history.messages.clone();
     history.pairs.order(&mut messages);
     let mut pins = history.pins.clone();
-    let (tools, strict, tool_pin) = read_tools(request.tools.unwrap_or_default())?;
+    let mut ignored = history.ignored.clone();
+    let (tools, strict, tool_pin) = read_tools(request.tools.unwrap_or_default(), &mut ignored)?;
     if let Some(control) = tool_pin {
         pins.push(Pin::new(1, &control));
     }
@@ -206,42 +207,47 @@ pub(crate) fn read_on(
         frequency_penalty: request.frequency_penalty.0,
         presence_penalty: request.presence_penalty.0,
         repetition_penalty: request.repetition_penalty.0,
-        logit_bias: request.logit_bias.0,
+        logit_bias: request.logit_bias,
         logprobs: request.logprobs.unwrap_or(top > 0).then_some(top),
     };
+    let options = request.stream_options.unwrap_or_default();
     let mut ask = Ask {
+        ignored,
         model: request.model.filter(|name| !name.is_empty()),
         messages,
         omitted: history.omitted.clone(),
         controls: controls.clamped(),
         template: variables::Requested::openai(
-            request.reasoning_effort.0.or_else(|| effort_of(&request.reasoning?)),
+            request.reasoning_effort.0.or_else(|| effort_of(request.reasoning.as_ref()?)),
             request.chat_template_kwargs.0,
         ),
         tool_choice,
         allowed,
         tools: tools.into(),
         strict,
-        format: read_format(request.response_format)?,
+        format: text_format::of_response_format(request.response_format)?,
         parallel_calls: request.parallel_tool_calls.unwrap_or(true),
         max_tokens,
         sampling,
-        stop: ask::stop_strings("stop", stop, STOP_MAX)?,
+        stop: ask::stop_strings("stop", stop)?,
         stream: request.stream.unwrap_or(false),
-        include_usage: request.stream_options.and_then(|o| o.include_usage).unwrap_or(false),
+        include_usage: options.include_usage.unwrap_or(false),
         nvext,
         pins,
         ..Ask::default()
     };
+    let reasoning = request.reasoning.as_ref().and_then(Value::as_object);
+    extensions::unread(&mut ask, "reasoning", reasoning, &["effort", "enabled"]);
+    extensions::unread(&mut ask, "stream_options", Some(&options.rest), &[]);
+    extensions::apply(&mut ask, request.rest, true)?;
+    // vLLM demands `add_generation_prompt: false` beside `continue_final_message`.
+    ask.history_only &= ask.continues.is_none();
     volatile.strip_opening(&mut ask);
     Ok(ask)
 }
 
 /// What would silently give another answer than the one asked for.
 fn refuse_unsupported(request: &ChatRequest) -> Result<(), ApiError> {
-    if request.n.is_some_and(|n| n != 1) {
-        return Err(ApiError::field("n", "only one choice is supported: n must be 1"));
-    }
     if request.functions.as_ref().is_some_and(|functions| !functions.is_null()) {
         return Err(ApiError::field(
             "functions",
@@ -251,29 +257,24 @@ fn refuse_unsupported(request: &ChatRequest) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn read_format(format: Option<ResponseFormat>) -> Result<Option<TextFormat>, ApiError> {
-    const AT: &str = "response_format";
-    let Some(ResponseFormat { kind, json_schema }) = format else { return Ok(None) };
-    text_format::read(AT, &kind, json_schema, "response_format.json_schema", false)
-}
-
 /// Reads the message with the number `nth`.
 fn read_message(
     message: ChatMessage,
     at: &str,
     nth: usize,
     pairs: &mut Pairs,
+    ignored: &mut Vec<Outcome>,
 ) -> Result<(Message, Option<CacheControl>), ApiError> {
     let content_at = format!("{at}.content");
     let mut pin = message.cache_control;
     if let Some(Content::Blocks(blocks)) = &message.content {
         pin = last_pin(blocks).or(pin);
     }
-    let text = match message.content {
-        Some(content) if message.role == "tool" => Some(content.into_result(&content_at)?),
-        Some(content) => Some(content.into_text(&content_at)?),
-        None => None,
-    };
+    let text =
+        message.content.map(|content| content.into_text(&content_at, ignored)).transpose()?;
+    if message.name.is_some() && !matches!(message.role.as_str(), "tool" | "function") {
+        ignored.push(Outcome::unused("messages[].name"));
+    }
     let role = match message.role.as_str() {
         "assistant" => {
             let reasoning = message.reasoning_content.or(match message.reasoning {
@@ -319,7 +320,7 @@ fn read_message(
 /// Tools as the prompt shows them, and those that are strict.
 type Tools = (Vec<Message>, Vec<Strict>, Option<CacheControl>);
 
-fn read_tools(tools: Vec<ChatTool>) -> Result<Tools, ApiError> {
+fn read_tools(tools: Vec<ChatTool>, ignored: &mut Vec<Outcome>) -> Result<Tools, ApiError> {
     limits::at_most("tools", "tools", tools.len(), TOOLS_MAX)?;
     let (mut read, mut strict) = (Vec::new(), Vec::new());
     let mut names = ToolNames::new(TOOL_NAME_MAX);
@@ -344,8 +345,7 @@ fn read_tools(tools: Vec<ChatTool>) -> Result<Tools, ApiError> {
                     "custom tools are supported only by /v1/responses; declare a function instead";
                 return Err(ApiError::field(&format!("tools[{i}].type"), why));
             }
-            // Tools that the provider's own servers run: there are none here.
-            (Some(_), None) => {}
+            (Some(_), None) => ignored.push(Outcome::hosted(format!("tools[{i}]"))),
         }
     }
     Ok((read, strict, pin))

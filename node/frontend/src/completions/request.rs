@@ -1,16 +1,16 @@
 //! Completions requests to the neutral request.
 
 use crate::ask::{self, Ask, Raw, SamplingAsk};
+use crate::chat::request::StreamOptions;
 use crate::controls;
 use crate::error::ApiError;
+use crate::extensions::{self, Rest};
 use crate::json::{self, Lenient};
 use crate::nvext::NvExt;
 use protocol::hash::Token;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// Most stop strings.
-const STOP_MAX: usize = 4;
 /// Tokens of an answer whose length was not said, as the dialect has it.
 const MAX_TOKENS: u32 = 16;
 
@@ -25,36 +25,32 @@ struct CompletionRequest {
     top_k: Option<i64>,
     min_p: Option<f64>,
     seed: Option<i64>,
-    n: Option<i64>,
-    best_of: Option<i64>,
+    response_format: Option<Value>,
     echo: Option<bool>,
     logprobs: Option<i64>,
     frequency_penalty: Lenient<f64>,
     presence_penalty: Lenient<f64>,
     repetition_penalty: Lenient<f64>,
-    logit_bias: Lenient<Map<String, Value>>,
+    logit_bias: Option<Value>,
     stop: Option<Value>,
     stream: Option<bool>,
     stream_options: Option<StreamOptions>,
     cache_salt: Option<String>,
     nvext: Option<Map<String, Value>>,
-}
-
-#[derive(Deserialize)]
-struct StreamOptions {
-    include_usage: Option<bool>,
+    #[serde(flatten)]
+    rest: Rest,
 }
 
 /// Reads a request body.
 pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
     let request: CompletionRequest = json::parse(body)?;
     let refuse = |at: &str, why: &str| Err(ApiError::field(at, why));
-    let choices = [("n", request.n), ("best_of", request.best_of)];
-    if let Some((at, _)) = choices.into_iter().find(|(_, n)| n.is_some_and(|n| n != 1)) {
-        return refuse(at, "only one choice is supported: n and best_of must be 1");
-    }
-    if request.echo == Some(true) {
-        return refuse("echo", "echoing the prompt is not supported");
+    let echo = request.echo == Some(true);
+    if echo && request.logprobs.is_some() {
+        return refuse(
+            "echo",
+            "log probabilities of the prompt are not supported; leave out echo or logprobs",
+        );
     }
     if request.suffix.is_some_and(|suffix| !suffix.is_empty()) {
         return refuse("suffix", "fill-in-the-middle is not supported");
@@ -70,10 +66,12 @@ pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
         frequency_penalty: request.frequency_penalty.0,
         presence_penalty: request.presence_penalty.0,
         repetition_penalty: request.repetition_penalty.0,
-        logit_bias: request.logit_bias.0,
+        logit_bias: request.logit_bias,
         logprobs: request.logprobs,
     };
-    Ok(Ask {
+    let options = request.stream_options.unwrap_or_default();
+    let mut ask = Ask {
+        format: crate::text_format::of_response_format(request.response_format)?,
         model: request.model.filter(|name| !name.is_empty()),
         raw: Some(read_prompt(request.prompt)?),
         max_tokens: ask::max_tokens("max_tokens", request.max_tokens)?.or(Some(MAX_TOKENS)),
@@ -84,13 +82,17 @@ pub(crate) fn read(body: &[u8]) -> Result<Ask, ApiError> {
             request.min_p,
             request.seed,
         )?,
-        stop: ask::stop_strings("stop", stop, STOP_MAX)?,
+        stop: ask::stop_strings("stop", stop)?,
         stream: request.stream.unwrap_or(false),
-        include_usage: request.stream_options.and_then(|o| o.include_usage).unwrap_or(false),
+        include_usage: options.include_usage.unwrap_or(false),
         controls: controls.clamped(),
         nvext,
         ..Ask::default()
-    })
+    };
+    ask.extensions.echo = echo;
+    extensions::unread(&mut ask, "stream_options", Some(&options.rest), &[]);
+    extensions::apply(&mut ask, request.rest, true)?;
+    Ok(ask)
 }
 
 /// A text, a list of tokens, or a list with one of these.

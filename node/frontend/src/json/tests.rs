@@ -65,10 +65,10 @@ fn values_have_their_limit() {
 #[test]
 fn depth_has_its_limit() {
     let deep = |levels: usize| format!("{{\"a\":{}{}}}", "[".repeat(levels), "]".repeat(levels));
-    type Any = serde_json::Map<String, serde_json::Value>;
-    assert!(parse::<Any>(deep(DEPTH_MAX - 1).as_bytes()).is_ok());
+    type Lists = std::collections::BTreeMap<String, Vec<serde_json::Value>>;
+    assert!(parse::<Lists>(deep(DEPTH_MAX - 1).as_bytes()).is_ok());
     for levels in [DEPTH_MAX, 100_000] {
-        let error = parse::<Any>(deep(levels).as_bytes()).unwrap_err();
+        let error = parse::<Lists>(deep(levels).as_bytes()).unwrap_err();
         assert!(error.message.contains("nested at most 127 levels deep"), "{}", error.message);
         assert!(error.param.unwrap().starts_with('a'));
     }

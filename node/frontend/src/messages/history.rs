@@ -5,8 +5,10 @@ use crate::ask::{self, Pin};
 use crate::bodies::History;
 use crate::content::{Block, CacheControl, Content, last_pin};
 use crate::error::ApiError;
+use crate::nvext::outcome::Outcome;
 use crate::volatile::VolatileLines;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 #[derive(Deserialize)]
@@ -14,6 +16,7 @@ pub(super) struct Message {
     role: String,
     content: Option<Content>,
     output_config: Option<Box<Value>>,
+    clear_at: Option<IgnoredAny>,
 }
 
 impl History {
@@ -25,6 +28,7 @@ impl History {
     ) -> Result<(), ApiError> {
         let at = format!("messages[{}].content", self.len());
         let effort = message.output_config.as_ref().and_then(|config| config["effort"].as_str());
+        self.ignored.extend(message.clear_at.map(|_| Outcome::unused("messages[].clear_at")));
         self.efforts.extend(effort.map(Into::into));
         match (message.role.as_str(), message.content.map(Content::into_blocks)) {
             ("system", None) if effort.is_some() => {}
@@ -57,7 +61,8 @@ impl History {
             for (i, block) in blocks.iter().enumerate() {
                 self.tool_changes(block, &format!("{at}[{i}]"))?;
             }
-            self.messages.push(ask::message("system", Content::Blocks(blocks).into_text(at)?));
+            let text = Content::Blocks(blocks).into_text(at, &mut self.ignored)?;
+            self.messages.push(ask::message("system", text));
         }
         self.pin(pin);
         Ok(())
@@ -77,7 +82,9 @@ impl History {
                 }
                 self.tool_changes(&block, &at)?;
                 let result = match block.content {
-                    Some(content) => content.into_result(&format!("{at}.content"))?,
+                    Some(content) => {
+                        content.into_text(&format!("{at}.content"), &mut self.ignored)?
+                    }
                     None => String::new(),
                 };
                 let (id, nth) = (block.tool_use_id.as_deref(), self.messages.len());
@@ -85,7 +92,7 @@ impl History {
                 self.messages.push(ask::result(result, tool));
             } else {
                 open |= self.tool_changes(&block, &at)?;
-                text.push_str(&block.into_text(&at)?);
+                text.push_str(&block.into_text(&at, &mut self.ignored)?);
                 open |= !text.is_empty();
             }
             let messages = self.messages.len() + usize::from(open);
@@ -114,7 +121,7 @@ impl History {
                     self.pairs.call(block.id.as_deref(), &name, &format!("{at}.id"))?;
                     calls.push(ask::tool_call(name, block.input.unwrap_or_default()));
                 }
-                _ => text.push_str(&block.into_text(&at)?),
+                _ => text.push_str(&block.into_text(&at, &mut self.ignored)?),
             }
         }
         if changes_tools {

@@ -6,6 +6,7 @@ use crate::ask::{self, Ask, Pin, SamplingAsk, ToolChoice};
 use crate::bodies::History;
 use crate::content::{CacheControl, Content};
 use crate::error::ApiError;
+use crate::extensions::{self, Rest};
 use crate::json::{self, Lenient};
 use crate::limits::{self, MESSAGES_MAX};
 use crate::nvext::NvExt;
@@ -39,6 +40,8 @@ struct MessagesRequest {
     cache_control: Option<CacheControl>,
     cache_salt: Lenient<String>,
     nvext: Option<Map<String, Value>>,
+    #[serde(flatten)]
+    rest: Rest,
 }
 
 #[derive(Deserialize, Default)]
@@ -46,6 +49,8 @@ struct OutputConfig {
     format: Option<OutputFormat>,
     #[serde(default)]
     effort: Lenient<String>,
+    #[serde(flatten)]
+    rest: Rest,
 }
 
 #[derive(Deserialize)]
@@ -111,7 +116,7 @@ pub(crate) fn read_on(
     if let Some(control) = &request.cache_control {
         history.pins.push(Pin::new(history.messages.len(), control));
     }
-    let OutputConfig { format, effort } = request.output_config.unwrap_or_default();
+    let OutputConfig { format, effort, rest } = request.output_config.unwrap_or_default();
     let thinking = request.thinking.unwrap_or_default();
     let template = variables::Requested {
         thinking: thinking["type"]
@@ -143,17 +148,20 @@ pub(crate) fn read_on(
         parallel_calls,
         max_tokens: ask::max_tokens("max_tokens", request.max_tokens)?,
         sampling,
-        stop: ask::stop_strings(
-            "stop_sequences",
-            request.stop_sequences.unwrap_or_default(),
-            ask::STOP_MAX,
-        )?,
+        stop: ask::stop_strings("stop_sequences", request.stop_sequences.unwrap_or_default())?,
         stream: request.stream.unwrap_or(false),
         nvext: NvExt::read(request.nvext)?,
         pins: history.pins,
+        ignored: [history.ignored, known.ignored.clone(), tools.ignored].concat(),
         ..Ask::default()
     };
     ask.nvext.cache_salt = ask.nvext.cache_salt.take().or(request.cache_salt.0);
+    let budget = ask.template.budget.and_then(|tokens| tokens.try_into().ok());
+    ask.extensions.budget = budget.map(|tokens| (tokens, "thinking.budget_tokens".into()));
+    extensions::unread(&mut ask, "thinking", thinking.as_object(), &["type", "budget_tokens"]);
+    extensions::unread(&mut ask, "output_config", Some(&rest), &[]);
+    extensions::apply(&mut ask, request.rest, false)?;
+    ask.history_only &= ask.continues.is_none();
     tools.toolbox.equip(&mut ask);
     volatile.strip_opening(&mut ask);
     Ok(ask)

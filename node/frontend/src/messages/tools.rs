@@ -5,11 +5,13 @@ use crate::content::{Block, CacheControl};
 use crate::error::ApiError;
 use crate::json::{self, Lenient};
 use crate::limits::{self, TOOL_NAME_MAX_MESSAGES, TOOLS_MAX, ToolNames};
+use crate::nvext::outcome::Outcome;
 use crate::text_format::Strict;
 use crate::toolbox::Toolbox;
 use crate::weight::weight;
 use model::Message;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 #[derive(Deserialize)]
@@ -23,6 +25,8 @@ pub(super) struct Tool {
     defer_loading: Lenient<bool>,
     strict: Option<bool>,
     cache_control: Option<CacheControl>,
+    allowed_callers: Option<IgnoredAny>,
+    eager_input_streaming: Lenient<bool>,
 }
 
 /// A checked tool.
@@ -119,11 +123,20 @@ pub(super) struct Tools {
     pub(super) strict: Vec<Strict>,
     /// A pin on a tool covers the first message, which holds the tools.
     pub(super) pins: Vec<Pin>,
+    pub(super) ignored: Vec<Outcome>,
 }
 
 impl Tools {
     pub(super) fn read(tools: Vec<Tool>) -> Result<Self, ApiError> {
         limits::at_most("tools", "tools", tools.len(), TOOLS_MAX)?;
+        // Claude Code searches by such a request, and would take the model's text for the results.
+        let searches =
+            |tool: &Tool| tool.kind.as_ref().is_some_and(|it| it.starts_with("web_search_"));
+        if !tools.is_empty() && tools.iter().all(searches) {
+            let why =
+                "web search is not available on this server; do not retry, and use another tool";
+            return Err(ApiError::field("tools[0]", why));
+        }
         // The provider's tool search does not run here, so nothing would load a deferred tool.
         let mut kinds = tools.iter().filter_map(|tool| tool.kind.as_deref());
         let may_defer = !kinds.any(|kind| kind.starts_with("tool_search_tool"));
@@ -131,9 +144,18 @@ impl Tools {
         for (i, tool) in tools.into_iter().enumerate() {
             read.pins.extend(tool.cache_control.iter().map(|control| Pin::new(1, control)));
             let deferred = may_defer && tool.defer_loading.0 == Some(true);
+            let unused = [
+                tool.allowed_callers.map(|_| "tools[].allowed_callers"),
+                tool.eager_input_streaming
+                    .0
+                    .and_then(|on| on.then_some("tools[].eager_input_streaming")),
+            ];
+            read.ignored.extend(unused.into_iter().flatten().map(Outcome::unused));
             if let Some(definition) = tool.read(&format!("tools[{i}]"), &mut names)? {
                 read.strict.extend(definition.strict);
                 read.toolbox.define(definition.shown, deferred);
+            } else {
+                read.ignored.push(Outcome::hosted(format!("tools[{i}]")));
             }
         }
         Ok(read)

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use std::ops::Range;
 
-/// Stands for penalties, logit bias and log probabilities.
+/// Stands for penalties, logit bias, log probabilities and the engines' options.
 pub(crate) const CONTROLS: &str = "controls";
 
 /// Whether a hint is followed.
@@ -32,6 +32,20 @@ impl Outcome {
         Self { hint: hint.into(), verdict, pins: 0..0 }
     }
 
+    pub(crate) fn rejected(hint: impl Into<String>, why: impl Into<String>) -> Self {
+        Self::new(hint, Verdict::Rejected(why.into()))
+    }
+
+    /// Of a field that the node does not read.
+    pub(crate) fn unused(hint: impl Into<String>) -> Self {
+        Self::rejected(hint, "it has no effect here")
+    }
+
+    /// Of a tool, or a record of one, that only its provider's servers have.
+    pub(crate) fn hosted(at: impl Into<String>) -> Self {
+        Self::rejected(at, "the provider's hosted tools do not exist here, so it was left out")
+    }
+
     /// The serving node pins nothing from token `end` on.
     pub(crate) fn end_pins(&mut self, end: u32) {
         if !self.pins.is_empty() && self.pins.end > end {
@@ -53,8 +67,11 @@ impl Outcome {
 
     /// Whether the client should know without asking.
     pub(crate) fn is_news(&self) -> bool {
-        ["nvext.", "x-dynamo-", CONTROLS].iter().any(|ours| self.hint.starts_with(ours))
-            && self.verdict != Verdict::Accepted
+        match self.verdict {
+            Verdict::Accepted => false,
+            Verdict::Clipped(_) => self.hint != "cache_control",
+            Verdict::Rejected(_) => true,
+        }
     }
 
     pub(crate) fn to_json(&self) -> Value {

@@ -13,6 +13,8 @@ use std::cmp::Reverse;
 
 /// Most pins that are followed; each costs a rendering.
 const PINS_MAX: usize = 4;
+/// Most of [`Ask::ignored`] that are listed: a history can have hundreds of images.
+const IGNORED_MAX: usize = 64;
 /// Longest expected time of tools.
 const TOOLS_MAX: Span = Span::secs(3600);
 
@@ -39,6 +41,10 @@ impl Told<'_> {
         let nvext = &self.ask.nvext;
         let given = &nvext.hints;
         let mut outcomes = self.who.session.outcomes.clone();
+        let mut seen = std::collections::BTreeSet::new();
+        let ignored =
+            self.ask.ignored.iter().rev().filter(|it| seen.insert(&it.hint)).take(IGNORED_MAX);
+        outcomes.extend(ignored.cloned().collect::<Vec<_>>().into_iter().rev());
         let mut say =
             |hint: &str, verdict| outcomes.push(Outcome::new(format!("nvext.{hint}"), verdict));
         let (ceiling, priority) = (self.who.ceiling, given.priority(self.who.priority));
@@ -48,6 +54,10 @@ impl Told<'_> {
             priority: priority.min(ceiling.priority),
             strict_priority: given.strict_priority.unwrap_or(0).min(ceiling.strict),
             speculative_prefill: given.speculative_prefill.unwrap_or(false),
+            tool_latency: given.iat.map(|ms| Span::from_ms(ms.clamp(0.0, TOOLS_MAX.as_ms()))),
+            follows: self.ask.follows() || self.ask.raw.is_some() && self.who.session.id.is_some(),
+            patience: nvext.patience,
+            custom: nvext.custom.clone(),
             ..Hints::default()
         };
         if given.priority.is_some() {
@@ -55,6 +65,7 @@ impl Told<'_> {
         }
         if given.latency_sensitivity.is_some() {
             let verdict = match given.priority {
+                Some(_) if given.latency_sensitivity == Some(priority.into()) => Verdict::Accepted,
                 Some(_) => Verdict::Rejected("`priority` is set and takes precedence".into()),
                 None if priority > ceiling.priority => within(priority, ceiling.priority),
                 None => Verdict::Clipped("deprecated: rounded to `priority`".into()),

@@ -18,8 +18,15 @@ pub(crate) struct Session {
 }
 
 /// Headers that name a session, most telling first.
-const NAMES: [&str; 5] =
-    ["x-dynamo-session-id", "x-claude-code-session-id", "thread-id", "session-id", "x-session-id"];
+const NAMES: [&str; 7] = [
+    "x-dynamo-session-id",
+    "x-claude-code-session-id",
+    "thread-id",
+    "session-id",
+    "x-session-id",
+    "x-session-affinity",
+    "x-correlation-id",
+];
 /// Headers that name the session that started it.
 const PARENTS: [&str; 3] =
     ["x-dynamo-parent-session-id", "x-codex-parent-thread-id", "x-parent-session-id"];

@@ -3,18 +3,21 @@
 //! What the model said in one go comes back as several items: reasoning, text, calls. They are one
 //! assistant message again, as the template knows it.
 
+use super::compaction;
 use super::tools::{Origin, TEXT_ARGUMENT, Tools};
 use crate::ask::{self, Ask, Pin};
 use crate::content::{Block, CacheControl, Content, last_pin};
 use crate::error::ApiError;
 use crate::json;
 use crate::limits::{self, MESSAGES_MAX};
+use crate::nvext::outcome::Outcome;
 use crate::pairs::Pairs;
 use crate::seal::Seal;
 use crate::volatile::VolatileLines;
 use model::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// One input item; only the fields that mean something to us.
@@ -56,6 +59,11 @@ pub(super) struct History<'a> {
     pairs: Pairs,
     messages: Vec<Message>,
     pins: Vec<Pin>,
+    ignored: Vec<Outcome>,
+    /// Ids of the calls that were left out, whose results go too.
+    hosted_calls: BTreeSet<String>,
+    /// The last item asks for a summary.
+    pub(super) compacts: bool,
 }
 
 impl<'a> History<'a> {
@@ -70,6 +78,9 @@ impl<'a> History<'a> {
             pairs: Pairs::default(),
             messages: Vec::new(),
             pins: Vec::new(),
+            ignored: Vec::new(),
+            hosted_calls: BTreeSet::new(),
+            compacts: false,
         }
     }
 
@@ -100,7 +111,27 @@ impl<'a> History<'a> {
     pub(super) fn end(mut self) -> Ask {
         self.end_turn();
         self.pairs.order(&mut self.messages);
-        Ask { messages: self.messages, pins: self.pins, omitted: self.omitted, ..Ask::default() }
+        let Self { messages, pins, omitted, ignored, .. } = self;
+        Ask { messages, pins, omitted, ignored, ..Ask::default() }
+    }
+
+    /// A summary. One that follows the request for it, as in stored responses, replaces the conversation.
+    fn summary(&mut self, item: &Value, replaces: bool, at: &str) {
+        let Some(summary) = item["encrypted_content"].as_str().and_then(|it| self.seal.open(it))
+        else {
+            let why = "another tenant, cluster or provider has sealed it, so a note replaces it";
+            self.ignored.push(Outcome::rejected(at, why));
+            return self.say(
+                "system",
+                "[compaction: this model cannot read the earlier conversation]".into(),
+            );
+        };
+        if replaces {
+            let head = self.messages.iter().take_while(|it| it["role"] == "system").count();
+            self.messages.truncate(head);
+            (self.turn, self.pairs, self.pins) = Default::default();
+        }
+        self.say("user", format!("{}{summary}", compaction::HEADING));
     }
 
     fn item(&mut self, item: Value, at: &str) -> Result<(), ApiError> {
@@ -110,6 +141,7 @@ impl<'a> History<'a> {
         };
         // A search that the provider's servers ran is not shown as a call.
         let search = || item["call_id"].as_str().filter(|_| item["execution"] != "server");
+        let was_asked = std::mem::replace(&mut self.compacts, item["type"] == "compaction_trigger");
         let notice = match item["type"].as_str().unwrap_or_default() {
             "tool_search_call" if search().is_some() => {
                 return self.call(search(), self.tools.search(), item["arguments"].clone(), at);
@@ -142,9 +174,33 @@ impl<'a> History<'a> {
                 let time = item["current_time"].as_str();
                 time.map(|time| format!("The current time is {time}.")).unwrap_or_default()
             }
-            "compaction" => "[compaction: this model cannot read the earlier conversation]".into(),
-            kind if is_hosted(kind) => return Ok(()),
-            _ => return self.conversation_item(json::typed(at, item)?, at),
+            "compaction_trigger" => return Ok(()),
+            "compaction" | "compaction_summary" | "context_compaction" => {
+                self.summary(&item, was_asked, at);
+                return Ok(());
+            }
+            kind if is_hosted(kind)
+                || item["call_id"].as_str().is_some_and(|id| self.hosted_calls.remove(id)) =>
+            {
+                let call = item["call_id"].as_str().filter(|_| kind == "local_shell_call");
+                self.hosted_calls.extend(call.map(str::to_owned));
+                self.ignored.push(Outcome::hosted(at));
+                return Ok(());
+            }
+            ""
+            | "message"
+            | "reasoning"
+            | "function_call"
+            | "custom_tool_call"
+            | "function_call_output"
+            | "custom_tool_call_output" => {
+                return self.conversation_item(json::typed(at, item)?, at);
+            }
+            // It stays in the history, so refusing it would end the session.
+            _ => {
+                self.ignored.push(Outcome::rejected(at, "its type is unknown, so it was left out"));
+                return Ok(());
+            }
         };
         if !notice.is_empty() {
             self.say("system", notice);
@@ -155,7 +211,6 @@ impl<'a> History<'a> {
     fn conversation_item(&mut self, item: Item, at: &str) -> Result<(), ApiError> {
         let missing = |field: &str| ApiError::field(&format!("{at}.{field}"), "missing field");
         match item.kind.as_deref().unwrap_or("message") {
-            "message" => self.message(item, at),
             "reasoning" => {
                 let text = self.reasoning(item);
                 self.turn_with(|turn| turn.text.is_none() && turn.calls.is_empty())
@@ -178,15 +233,12 @@ impl<'a> History<'a> {
             }
             "function_call_output" | "custom_tool_call_output" => {
                 let output = item.output.ok_or_else(|| missing("output"))?;
-                let text = output.into_result(&format!("{at}.output"))?;
+                let text = output.into_text(&format!("{at}.output"), &mut self.ignored)?;
                 self.result(item.call_id.as_deref(), text, at)?;
                 self.pin(item.cache_control);
                 Ok(())
             }
-            other => Err(ApiError::field(
-                &format!("{at}.type"),
-                format_args!("input items of type `{other}` are not supported"),
-            )),
+            _ => self.message(item, at),
         }
     }
 
@@ -215,7 +267,8 @@ impl<'a> History<'a> {
         let mut blocks = item.content.ok_or_else(|| missing("content"))?.into_blocks();
         let (pin, role) = (last_pin(&blocks), item.role.as_deref());
         let emptied = self.volatile.strip(role.unwrap_or_default(), &mut blocks, &mut self.omitted);
-        let text = Content::Blocks(blocks).into_text(&format!("{at}.content"))?;
+        let text =
+            Content::Blocks(blocks).into_text(&format!("{at}.content"), &mut self.ignored)?;
         match role {
             _ if emptied => self.end_turn(),
             Some("user") => self.say("user", text),

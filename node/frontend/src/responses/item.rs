@@ -33,6 +33,8 @@ pub(super) struct Items {
     open: Option<Open>,
     /// The tokens of the next text.
     scored: Vec<Scored>,
+    /// The text and the reasoning of an answer that is a summary.
+    summary: [String; 2],
     pub(super) done: Vec<Value>,
 }
 
@@ -40,6 +42,8 @@ impl Items {
     pub(super) fn piece(&mut self, frame: &Frame, piece: &Piece, sink: &mut impl Sink) {
         let at = self.done.len();
         match (piece, &mut self.open) {
+            (Piece::Text(more), _) if frame.echo.summary.is_some() => self.summary[0] += more,
+            (Piece::Reasoning(more), _) if frame.echo.summary.is_some() => self.summary[1] += more,
             (Piece::Logprobs(tokens), _) => self.scored.clone_from(tokens),
             (Piece::Text(more), Some(Open::Message { id, text, tokens })) => {
                 text.push_str(more);
@@ -177,6 +181,17 @@ impl Items {
 
     /// The answer is over; `cut` when the model had not ended it.
     pub(super) fn end(&mut self, frame: &Frame, cut: bool, sink: &mut impl Sink) {
+        if let Some(seal) = frame.echo.summary.as_ref().filter(|_| !cut) {
+            let text = self.summary.iter().map(|it| it.trim()).find(|it| !it.is_empty());
+            let item = json!({
+                "type": "compaction", "id": format!("cmp_{}00", frame.request),
+                "encrypted_content": seal.close(text.unwrap_or_default()),
+            });
+            for kind in ["response.output_item.added", "response.output_item.done"] {
+                sink.tell(kind, || json!({ "output_index": 0, "item": item }));
+            }
+            return self.done.push(item);
+        }
         // Clients look for a message or a call in an answer, also when there is nothing to say.
         let says = |item: &Value| item["type"] != "reasoning";
         let open = matches!(self.open, Some(Open::Message { .. } | Open::Call { .. }));

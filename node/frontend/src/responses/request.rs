@@ -1,15 +1,17 @@
 //! Responses requests to the neutral request.
 
-use super::Echo;
 use super::history::History;
 use super::record::{Draft, Recalled, said, unknown_previous};
 use super::tools::{Origin, Tools, repeated};
+use super::{Echo, compaction};
 use crate::ask::{self, Ask, Pin, SamplingAsk, ToolChoice};
 use crate::controls;
 use crate::error::ApiError;
+use crate::extensions::{self, Rest};
 use crate::json::{self, Lenient};
 use crate::limits::{self, MESSAGES_MAX};
 use crate::nvext::NvExt;
+use crate::nvext::outcome::Outcome;
 use crate::seal::Seal;
 use crate::text_format::{self, Described};
 use crate::variables;
@@ -36,7 +38,7 @@ struct ResponsesRequest {
     frequency_penalty: Option<f64>,
     top_logprobs: Option<i64>,
     repetition_penalty: Lenient<f64>,
-    logit_bias: Lenient<Map<String, Value>>,
+    logit_bias: Option<Value>,
     chat_template_kwargs: Lenient<Map<String, Value>>,
     stream: Option<bool>,
     text: Option<Text>,
@@ -52,11 +54,16 @@ struct ResponsesRequest {
     safety_identifier: Option<String>,
     cache_salt: Option<String>,
     nvext: Option<Map<String, Value>>,
+    truncation: Lenient<String>,
+    #[serde(flatten)]
+    rest: Rest,
 }
 
 #[derive(Deserialize)]
 struct Text {
     format: Option<Value>,
+    #[serde(flatten)]
+    rest: Rest,
 }
 
 #[derive(Deserialize)]
@@ -67,18 +74,23 @@ struct Format {
     described: Described,
 }
 
-/// Reads a request body; `recalled` is what was found of the responses that it names.
+/// Reads a request body; `recalled` is what was found of the responses that it names. `compact` says
+/// that it came to `/v1/responses/compact`.
 pub(crate) fn read(
     body: &[u8],
     seal: &Seal,
     mut recalled: Recalled,
     volatile: &VolatileLines,
+    compact: bool,
 ) -> Result<(Ask, Echo), ApiError> {
     let mut request: ResponsesRequest = json::parse(body)?;
     if let Some(Value::Array(items)) = &request.input {
         limits::at_most("input", "items", items.len(), MESSAGES_MAX)?;
     }
     refuse_unsupported(&request)?;
+    if compact {
+        (request.store, request.stream) = (Some(false), None);
+    }
     let sampling = SamplingAsk::checked(
         request.temperature,
         request.top_p,
@@ -104,6 +116,7 @@ pub(crate) fn read(
     let input = match request.input.take() {
         Some(Value::String(text)) => vec![said(&text)],
         Some(Value::Array(items)) if !items.is_empty() => recalled.resolve(items)?,
+        None | Some(Value::Array(_)) if compact && previous.is_some() => Vec::new(),
         Some(Value::Array(_)) => {
             return Err(ApiError::field("input", "at least one item is required"));
         }
@@ -111,7 +124,9 @@ pub(crate) fn read(
         None => return Err(ApiError::field("input", "missing field")),
     };
     let keep = request.store.unwrap_or(true).then(|| Draft { previous, input: input.clone() });
+    let beside_summary = compact.then(|| compaction::kept_messages(&input));
     history.items("input", input)?;
+    let summary = (compact || history.compacts).then(|| seal.clone());
     let effort = request.reasoning.as_ref().and_then(|reasoning| reasoning.get("effort")?.as_str());
     let effort = history.effort.take().or(effort.map(str::to_owned));
     let mut history = history.end();
@@ -133,7 +148,7 @@ pub(crate) fn read(
         frequency_penalty: request.frequency_penalty,
         presence_penalty: request.presence_penalty,
         repetition_penalty: request.repetition_penalty.0,
-        logit_bias: request.logit_bias.0.take(),
+        logit_bias: request.logit_bias.take(),
         logprobs: (top > 0 || wanted("message.output_text.logprobs")).then_some(top),
     };
     let mut ask = Ask {
@@ -149,8 +164,21 @@ pub(crate) fn read(
         sampling,
         stream: request.stream.unwrap_or(false),
         nvext,
+        truncates: request.truncation.0.as_deref() == Some("auto"),
         ..history
     };
+    ask.ignored.append(&mut tools.ignored);
+    ask.ignored
+        .extend(request.prompt_cache_key.as_ref().map(|_| Outcome::unused("prompt_cache_key")));
+    extensions::unread(&mut ask, "reasoning", request.reasoning.as_ref(), &["effort"]);
+    extensions::unread(&mut ask, "text", request.text.as_ref().map(|it| &it.rest), &[]);
+    let options = request.rest.shift_remove("stream_options").unwrap_or_default();
+    extensions::unread(&mut ask, "stream_options", options.as_object(), &["include_usage"]);
+    extensions::apply(&mut ask, std::mem::take(&mut request.rest), false)?;
+    ask.history_only &= ask.continues.is_none();
+    if summary.is_some() {
+        compaction::ask_for_summary(&mut ask);
+    }
     let defined = tools.toolbox.choosable();
     tools.toolbox.equip(&mut ask);
     volatile.strip_opening(&mut ask);
@@ -160,8 +188,16 @@ pub(crate) fn read(
         ("presence_penalty", controls::penalty(request.presence_penalty).into()),
         ("top_logprobs", ask.controls.logprobs.unwrap_or(0).into()),
     ];
-    let echo =
-        Echo { fields: fields(request), controls, seal, keep, unkept: None, tools: tools.table };
+    let echo = Echo {
+        fields: fields(request),
+        controls,
+        seal,
+        keep,
+        unkept: None,
+        tools: tools.table,
+        summary,
+        beside_summary,
+    };
     let shown = ask.messages.iter().chain(&defined);
     let shown = shown.map(|message| weight(message)).sum();
     Ok((ask, echo.bounded(shown)))
@@ -297,7 +333,7 @@ fn fields(request: ResponsesRequest) -> Map<String, Value> {
         "tools": repeated(request.tools.unwrap_or_default()),
         "top_logprobs": 0,
         "top_p": request.top_p.unwrap_or(1.0),
-        "truncation": "disabled",
+        "truncation": request.truncation.0.filter(|it| it == "auto").unwrap_or("disabled".into()),
     });
     match fields {
         Value::Object(fields) => fields,

@@ -2,7 +2,7 @@
 
 use super::item::{Items, Silent};
 use super::record::Record;
-use super::{Frame, is_cut, mark};
+use super::{Frame, mark};
 use crate::keeper::Standing;
 use crate::stream::{Ending, Piece};
 use serde_json::Value;
@@ -18,7 +18,7 @@ pub(crate) fn body(
     for piece in pieces {
         items.piece(frame, piece, &mut Silent);
     }
-    items.end(frame, is_cut(ending), &mut Silent);
+    items.end(frame, frame.is_cut(ending), &mut Silent);
     frame.ended(ending, &items.done, nvext, &frame.echo.standing())
 }
 

@@ -2,7 +2,7 @@
 
 use super::item::{Items, Sink};
 use super::record::Record;
-use super::{Frame, Status, is_cut};
+use super::{Frame, Status};
 use crate::error::ApiError;
 use crate::keeper::Standing;
 use crate::sse::{Writer, event};
@@ -77,7 +77,7 @@ impl Writer for ResponsesWriter {
 
     fn settle(&mut self, ending: &Ending, out: &mut String) -> Option<Record> {
         let mut sink = Numbered { sequence: &mut self.sequence, out };
-        self.items.end(&self.frame, is_cut(ending), &mut sink);
+        self.items.end(&self.frame, self.frame.is_cut(ending), &mut sink);
         let response = self.frame.object(Status::Ended(ending), &self.items.done);
         self.frame.echo.record(&response)
     }
@@ -88,7 +88,8 @@ impl Writer for ResponsesWriter {
 
     fn ended(&mut self, ending: &Ending, nvext: Option<Value>, out: &mut String) {
         let response = self.frame.ended(ending, &self.items.done, nvext, &self.standing);
-        let kind = if is_cut(ending) { "response.incomplete" } else { "response.completed" };
+        let kind =
+            if self.frame.is_cut(ending) { "response.incomplete" } else { "response.completed" };
         self.tell(kind, &response, out);
     }
 

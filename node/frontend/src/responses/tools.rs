@@ -5,6 +5,7 @@ use crate::content::CacheControl;
 use crate::error::ApiError;
 use crate::json::{self, Lenient};
 use crate::limits::{self, TOOL_NAME_MAX, TOOLS_MAX, ToolNames};
+use crate::nvext::outcome::Outcome;
 use crate::text_format::Strict;
 use crate::toolbox::Toolbox;
 use serde::Deserialize;
@@ -57,6 +58,7 @@ pub(super) struct Tools {
     pub(super) toolbox: Toolbox,
     pub(super) strict: Vec<Strict>,
     pub(super) pin: Option<CacheControl>,
+    pub(super) ignored: Vec<Outcome>,
     /// Names in the prompt, by namespace and name.
     shown: BTreeMap<(Option<String>, String), String>,
     /// Names of tools outside namespaces.
@@ -174,10 +176,17 @@ impl Tools {
                 }
                 return Ok(());
             }
-            Some(_) => return Ok(()),
+            Some(_) => {
+                self.ignored.push(Outcome::hosted(at));
+                return Ok(());
+            }
             None => return Err(missing("type")),
         };
         let name = name.ok_or_else(|| missing("name"))?;
+        let unused = ["format", "output_schema", "allowed_callers"]
+            .into_iter()
+            .filter(|it| !json[it].is_null());
+        self.ignored.extend(unused.map(|field| Outcome::unused(format!("tools[].{field}"))));
         list.names.form(&name, &name_at)?;
         if list.origin == Origin::Head {
             list.names.once(&name, &format!("{}.{name}", scope.unwrap_or_default()), &name_at)?;

@@ -11,10 +11,13 @@ use model::Date;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// A model by its name or an alias.
+/// A model by its name, or else by the alias that matches with the most characters of its own.
 pub(super) fn find<'a>(models: &'a [ServedModel], name: &str) -> Option<&'a ServedModel> {
     let named = models.iter().find(|m| m.name == name);
-    named.or_else(|| models.iter().find(|m| m.aliases.iter().any(|alias| alias == name)))
+    let aliases = models.iter().rev().flat_map(|m| m.aliases.iter().map(move |alias| (alias, m)));
+    let matching = aliases.filter(|(alias, _)| crate::volatile::matches(alias, name));
+    let own = |alias: &str| (alias == name, alias.len() - alias.matches('*').count());
+    named.or_else(|| matching.max_by_key(|(alias, _)| own(alias)).map(|(_, model)| model))
 }
 
 pub(super) async fn list(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {

@@ -55,6 +55,7 @@ fn paths() -> Value {
         "/v1/chat/completions": { "post": streaming(post("chat", "Chat Completions", "Chat", object(), "Error")) },
         "/v1/completions": { "post": streaming(post("completions", "Completions", "Completion", object(), "Error")) },
         "/v1/responses": { "post": streaming(post("responses", "Responses", "Responses", object(), "Error")) },
+        "/v1/responses/compact": { "post": post("compact", "Summarise a conversation (Responses)", "Responses", object(), "Error") },
         "/v1/responses/input_tokens": { "post": post("countResponses", "Count input tokens (Responses)", "Responses", reference("Count"), "Error") },
         "/v1/responses/{id}": {
             "get": kept(get("getResponse", "Get a stored response", object())),
@@ -182,7 +183,7 @@ fn schemas() -> Value {
             ("messages", chat_messages.clone()), ("tools", tools.clone()),
             ("tool_choice", json!({})), ("parallel_tool_calls", json!({ "type": "boolean" })),
             ("max_completion_tokens", count.clone()), ("max_tokens", count.clone()),
-            ("stop", json!({ "anyOf": [text(), list(&text(), 4)] })),
+            ("stop", json!({ "anyOf": [text(), list(&text(), crate::ask::STOP_MAX)] })),
             ("stream_options", object()), ("response_format", object()),
             ("logprobs", json!({ "type": "boolean" })), ("top_logprobs", top.clone()),
             ("reasoning_effort", text()), ("chat_template_kwargs", object()),
@@ -190,7 +191,7 @@ fn schemas() -> Value {
         "Completion": openai(&["prompt"], &[
             ("prompt", json!({ "anyOf": [text(), { "type": "array" }] })),
             ("max_tokens", count.clone()),
-            ("stop", json!({ "anyOf": [text(), list(&text(), 4)] })),
+            ("stop", json!({ "anyOf": [text(), list(&text(), crate::ask::STOP_MAX)] })),
             ("stream_options", object()), ("logprobs", top.clone()),
         ]),
         "Responses": openai(&["input"], &[

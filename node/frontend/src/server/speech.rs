@@ -20,9 +20,12 @@ pub(crate) enum Endpoint {
     Completions,
     Messages,
     Responses,
+    /// `/v1/responses/compact`.
+    Compact,
 }
 
 /// What the answer of a request needs beside the neutral request.
+#[derive(Clone)]
 pub(crate) enum Style {
     Chat,
     Completions,
@@ -35,7 +38,7 @@ impl Endpoint {
     pub(crate) fn dialect(self) -> Dialect {
         match self {
             Self::Messages => Dialect::Anthropic,
-            Self::Chat | Self::Completions | Self::Responses => Dialect::OpenAi,
+            Self::Chat | Self::Completions | Self::Responses | Self::Compact => Dialect::OpenAi,
         }
     }
 
@@ -44,7 +47,7 @@ impl Endpoint {
         match self {
             Self::Chat | Self::Messages => "messages",
             Self::Completions => "prompt",
-            Self::Responses => "input",
+            Self::Responses | Self::Compact => "input",
         }
     }
 
@@ -64,7 +67,7 @@ impl Endpoint {
     /// Whether a body may name kept responses.
     pub(crate) fn names_kept(self, body: &[u8]) -> bool {
         match self {
-            Self::Responses => Wanted::may_be_in(body),
+            Self::Responses | Self::Compact => Wanted::may_be_in(body),
             Self::Chat | Self::Completions | Self::Messages => false,
         }
     }
@@ -90,7 +93,9 @@ impl Endpoint {
                     |body: &[u8], known: &mut _| messages::request::read_on(body, known, volatile);
                 (bodies.read(tenant, body, List::Messages, read)?, Style::Messages)
             }
-            Self::Completions | Self::Responses => self.read(body, seal, recalled, volatile)?,
+            Self::Completions | Self::Responses | Self::Compact => {
+                self.read(body, seal, recalled, volatile)?
+            }
         })
     }
 
@@ -107,8 +112,10 @@ impl Endpoint {
             Self::Chat => (chat::request::read(body, volatile)?, Style::Chat),
             Self::Completions => (completions::request::read(body)?, Style::Completions),
             Self::Messages => (messages::request::read(body, volatile)?, Style::Messages),
-            Self::Responses => {
-                let (ask, echo) = responses::request::read(body, &seal(), recalled, volatile)?;
+            Self::Responses | Self::Compact => {
+                let compact = self == Self::Compact;
+                let (ask, echo) =
+                    responses::request::read(body, &seal(), recalled, volatile, compact)?;
                 (ask, Style::Responses(Box::new(echo)))
             }
         })

@@ -10,6 +10,36 @@ use std::sync::Arc;
 const BASE_URLS: &str = "The base URL is this node's address plus /v1 for OpenAI clients, and the \
                          address alone for Anthropic clients";
 
+/// The first segments of routes that other servers have, and what those are for.
+const NOT_SERVED: [(&[&str], &str); 7] = [
+    (
+        &["embeddings", "embedding", "rerank", "reranking", "score", "classify", "pooling"],
+        "embeddings, reranking or classification",
+    ),
+    (&["api"], "Ollama's API; set the client to an OpenAI-compatible provider"),
+    (&["infill", "fim"], "fill-in-the-middle; send the model's own markers to /v1/completions"),
+    (
+        &["completion", "generate", "props", "slots"],
+        "the native API of llama.cpp or SGLang; use /v1/completions",
+    ),
+    (
+        &["audio", "images", "videos", "realtime", "moderations"],
+        "audio, images, video or moderation",
+    ),
+    (
+        &["files", "uploads", "batches", "vector_stores", "fine_tuning"],
+        "files, batches or training",
+    ),
+    (&["assistants", "threads", "conversations"], "stored conversations; use previous_response_id"),
+];
+
+/// What a path is for, if it is known not to be served.
+fn not_served(path: &str) -> Option<&'static str> {
+    let mut segments = path.split('/').filter(|it| !["", "v1", "v2"].contains(it));
+    let first = segments.next()?;
+    NOT_SERVED.iter().find(|(names, _)| names.contains(&first)).map(|(_, what)| *what)
+}
+
 pub(super) async fn path(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {
     let path = uri.path();
     let meant = meant(path);
@@ -17,7 +47,10 @@ pub(super) async fn path(State(app): State<Arc<App>>, uri: Uri, headers: HeaderM
         Some(meant) => format!("did you mean {meant}?"),
         None => "/openapi.json lists the endpoints.".to_owned(),
     };
-    let message = format!("there is no endpoint at {path}; {advice} {BASE_URLS}");
+    let message = match not_served(path).filter(|_| meant.is_none()) {
+        Some(what) => format!("there is no endpoint at {path}: this server does not serve {what}"),
+        None => format!("there is no endpoint at {path}; {advice} {BASE_URLS}"),
+    };
     let (id, dialect) = (app.request(), dialect_of(meant.as_deref().unwrap_or(path), &headers));
     finish(&id, ApiError::new(Kind::NoPath, message).response(dialect, &id.to_string()))
 }
@@ -32,7 +65,18 @@ pub(super) async fn method(
     if meant(uri.path()).is_some_and(|meant| meant != uri.path()) {
         return path(app, uri, headers).await;
     }
-    let error = ApiError::new(Kind::NoMethod, format!("{method} is not allowed at {}", uri.path()));
+    let error = match headers
+        .get("upgrade")
+        .is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    {
+        true => ApiError::new(
+            Kind::NoUpgrade,
+            "WebSockets are not served; use POST with `stream: true`",
+        ),
+        false => {
+            ApiError::new(Kind::NoMethod, format!("{method} is not allowed at {}", uri.path()))
+        }
+    };
     let id = app.request();
     finish(&id, error.response(dialect_of(uri.path(), &headers), &id.to_string()))
 }

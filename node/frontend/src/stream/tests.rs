@@ -15,6 +15,8 @@ fn shape() -> Shape {
         opening: Opening::Free,
         stop: Vec::new(),
         limit_is_context: false,
+        text: TextOptions::default(),
+        echo: None,
     }
 }
 

@@ -33,7 +33,7 @@ async fn neutral_and_mistyped_values_change_nothing() {
     for fields in [
         json!({"frequency_penalty": 0, "repetition_penalty": 1, "logit_bias": {"7": 0}}),
         json!({"frequency_penalty": "1", "presence_penalty": [], "repetition_penalty": -1}),
-        json!({"logit_bias": [[7, 1]], "top_logprobs": "x", "presence_penalty": null}),
+        json!({"logit_bias": [7, 1], "top_logprobs": "x", "presence_penalty": null}),
         json!({"reasoning_effort": 5, "chat_template_kwargs": "x"}),
     ] {
         for path in [CHAT, COMPLETIONS] {
@@ -54,7 +54,8 @@ async fn a_response_repeats_only_what_was_applied() {
         let node =
             Node::new(Fake { without_controls: old, ..Fake::new(say("ok")) }, Limits::default());
         let whole = node.post(RESPONSES, &body).await.json();
-        assert_eq!(whole["nvext"]["hints"][0]["outcome"] == "rejected", old);
+        let rejected = whole["nvext"]["hints"].as_array().unwrap();
+        assert_eq!(rejected.iter().any(|it| it["hint"] == "controls"), old);
         assert_eq!(whole["output"][0]["content"][0]["logprobs"] == json!([]), old);
         let stream = node.post(RESPONSES, &with(&body, json!({"stream": true}))).await;
         let stored = node.get(&format!("{RESPONSES}/{}", whole["id"].as_str().unwrap())).await;

@@ -49,15 +49,13 @@ async fn wrong_chat_requests() {
 400 | messages[0].role: `king` | {"messages": [{"role": "king", "content": ""}]}
 400 | messages[0].content: invalid type | {"messages": [{"role": "user", "content": 5}]}
 400 | messages[0].content[0].text: invalid type | {"messages": [{"role": "user", "content": [{"type": "text", "text": 5}]}]}
-400 | messages[0].content[0]: this model reads text only | {"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}
 400 | max_tokens: must be at least 1 | {"messages": USER, "max_tokens": 0}
 400 | max_completion_tokens: must be at least 1 | {"messages": USER, "max_completion_tokens": -5}
 400 | max_tokens: invalid type | {"messages": USER, "max_tokens": "many"}
-400 | n: only one choice | {"messages": USER, "n": 2}
+400 | n: must be from 1 to 128 | {"messages": USER, "n": 0}
 400 | logprobs | {"messages": USER, "logprobs": 1}
 400 | temperature: must be between | {"messages": USER, "temperature": 2.5}
 400 | top_p: must be between | {"messages": USER, "top_p": -0.1}
-400 | stop: at most 4 | {"messages": USER, "stop": ["a", "b", "c", "d", "e"]}
 400 | tool_choice: a tool call is | {"messages": USER, "tool_choice": "required"}
 400 | tools[0].function: missing | {"messages": USER, "tools": [{"type": "function"}]}
 400 | tools[0].type: custom tools are supported only by /v1/responses | {"messages": USER, "tools": [{"type": "custom", "custom": {"name": "x"}}]}
@@ -90,7 +88,6 @@ async fn wrong_messages_requests() {
 400 | messages: at least one | {"messages": []}
 400 | messages[0].content: missing field | {"messages": [{"role": "user"}]}
 400 | messages[0].role: `tool` | {"messages": [{"role": "tool", "content": "x"}]}
-400 | messages[0].content[0]: this model reads text only | {"messages": [{"role": "user", "content": [{"type": "image"}]}]}
 400 | messages[0].content[0].type: missing | {"messages": [{"role": "user", "content": [{"text": "x"}]}]}
 400 | messages[0].content[0].name: missing | {"messages": [{"role": "assistant", "content": [{"type": "tool_use"}]}]}
 400 | max_tokens: must be at least 1 | {"messages": USER, "max_tokens": 0}
@@ -119,11 +116,9 @@ async fn wrong_responses_requests() {
 400 | input[0].role: `king` | {"input": [{"role": "king", "content": "x"}]}
 400 | input[0].content: missing | {"input": [{"role": "user"}]}
 400 | input[0].content: invalid type | {"input": [{"role": "user", "content": 5}]}
-400 | input[0].content[0]: this model reads text only | {"input": [{"role": "user", "content": [{"type": "input_image"}]}]}
 400 | input[1].output: missing | {"input": [{"type": "function_call", "name": "w"}, {"type": "function_call_output"}]}
 400 | input[0].name: missing | {"input": [{"type": "function_call"}]}
 400 | input[0].id: item `x` was not found | {"input": [{"type": "item_reference", "id": "x"}]}
-400 | input[0].type: input items of type `dream` | {"input": [{"type": "dream"}]}
 400 | previous_response_id: response `resp_1` was not found | {"input": "x", "previous_response_id": "resp_1"}
 400 | conversation: conversations are not supported | {"input": "x", "conversation": "c"}
 400 | background: | {"input": "x", "background": true}
@@ -155,11 +150,9 @@ async fn wrong_completions_requests() {
 400 | prompt: expected strings or token ids | {"prompt": [{}]}
 400 | prompt: expected a string | {"prompt": {}}
 400 | prompt: token 4000000000 is not in | {"prompt": [1, 4000000000]}
-400 | best_of: only one choice | {"prompt": "x", "best_of": 2}
-400 | echo: | {"prompt": "x", "echo": true}
+400 | echo: | {"prompt": "x", "echo": true, "logprobs": 1}
 400 | logprobs: | {"prompt": "x", "logprobs": "1"}
 400 | suffix: | {"prompt": "x", "suffix": "y"}
-400 | stop: at most 4 | {"prompt": "x", "stop": ["a", "b", "c", "d", "e"]}
 404 | served models: tiny | {"prompt": "x", "model": "gpt"}
 "#;
     check(COMPLETIONS, rows).await;

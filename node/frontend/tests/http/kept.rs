@@ -153,7 +153,7 @@ async fn what_no_prompt_shows_is_kept_up_to_a_bound() {
         let user = json!({"role": "user", "content": "q"});
         let ask = |item: &Value, tools: &[Value]| json!({"input": [item, user], "tools": tools, "store": true, "stream": stream});
         let (one, _) = responded(node, &ask(&hidden(500_000), &[])).await;
-        assert_eq!((&one["store"], one.get("nvext")), (&json!(true), None));
+        assert_eq!((&one["store"], one["nvext"].get("stored")), (&json!(true), None));
         let long = "x".repeat(2 << 20);
         let odd = json!({"type": "function", "name": "f", "note": long});
         for body in [ask(&hidden(2 << 20), &[]), ask(&user, &[odd])] {

@@ -25,17 +25,21 @@ impl Node {
         Self::new(Fake::new(say(text)), Limits::default())
     }
 
-    async fn send(&self, mut request: Request<Body>) -> Reply {
-        request.headers_mut().insert("x-session-id", "s".parse().unwrap());
+    pub(crate) async fn send(&self, request: Request<Body>) -> Reply {
         Reply::read(self.router.clone().oneshot(request).await.unwrap()).await
     }
 
+    async fn in_session(&self, mut request: Request<Body>) -> Reply {
+        request.headers_mut().insert("x-session-id", "s".parse().unwrap());
+        self.send(request).await
+    }
+
     pub(crate) async fn get(&self, path: &str) -> Reply {
-        self.send(Request::get(path).body(Body::empty()).unwrap()).await
+        self.in_session(Request::get(path).body(Body::empty()).unwrap()).await
     }
 
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Reply {
-        self.send(posted(path, body.to_string())).await
+        self.in_session(posted(path, body.to_string())).await
     }
 
     /// The reply to a request that must be served, and its prompt.

@@ -105,7 +105,13 @@ async fn why_miss_names_the_line_and_its_remedy_works() {
     let miss = why_miss(&node).await;
     assert_eq!(miss["first_divergence"], Value::Null);
     assert_eq!(miss["omitted_lines"], json!(["The time is 10:02 now"]));
-    let (explained, _) =
-        frontend::prompt_of(node.fake.clone(), timed("10:03"), lines).await.unwrap();
+    let (explained, _) = frontend::prompt_of(
+        node.fake.clone(),
+        timed("10:03"),
+        lines,
+        protocol::id::TenantId::local(),
+    )
+    .await
+    .unwrap();
     assert_eq!(explained.tokens, node.serve(CHAT, &timed("10:04")).await.1.tokens);
 }

@@ -4,9 +4,11 @@
 use clap::Parser;
 use load::crash::{CrashOptions, crash};
 use load::error::LoadError;
+use load::soak::{SoakOptions, Verdict, soak};
 use load::streams::{StreamOptions, Trial, streams};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 /// Kills a node with SIGKILL at random moments under load, on one data folder, and checks after each
 /// start that its disk tier is warm, within its limit, and that every response matches the
@@ -20,6 +22,15 @@ struct Args {
     /// Check instead that streams outlive their nodes, with no token lost, doubled or wrong.
     #[arg(long, value_name = "TRIAL", num_args = 0..=1, default_missing_value = "kills")]
     streams: Option<Trial>,
+    /// Check instead, on five nodes under a mixed load, that memory, open files, threads and CPU per
+    /// request level off and that usage is right. Exits with status 3 if that was too short to judge.
+    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["streams", "kills", "life_ms"])]
+    #[arg(allow_negative_numbers = true, value_parser = clap::value_parser!(u32).range(1..=43_200))]
+    soak: Option<u32>,
+    /// Requests per second of --soak.
+    #[arg(long, default_value_t = 150, requires = "soak")]
+    #[arg(allow_negative_numbers = true, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rate: u32,
     /// Number of times to kill the node.
     #[arg(long, default_value_t = 1000)]
     kills: u32,
@@ -45,8 +56,7 @@ async fn main() -> ExitCode {
         () = load::fleet::interrupted() => Err(LoadError::Interrupted),
     };
     match outcome {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+        Ok(code) => code,
         Err(error) => {
             eprintln!("error: {error}");
             ExitCode::FAILURE
@@ -54,18 +64,29 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Prints the report; returns whether all checks held.
-async fn run(args: &Args, binary: PathBuf) -> Result<bool, LoadError> {
+/// Prints the report; returns the exit status.
+async fn run(args: &Args, binary: PathBuf) -> Result<ExitCode, LoadError> {
+    if let Some(periods) = args.soak {
+        let (period, rate, seed) = (Duration::from_secs(60), args.rate, args.seed);
+        let options = SoakOptions { binary, periods, period, rate, seed };
+        let report = soak(&options, &mut |line| println!("{line}")).await?;
+        println!("{report}");
+        return Ok(match report.verdict {
+            Verdict::Pass => ExitCode::SUCCESS,
+            Verdict::Fail(_) => ExitCode::FAILURE,
+            Verdict::TooShort => ExitCode::from(3),
+        });
+    }
     let (kills, seed, say) = (args.kills, args.seed, &mut |line: String| eprintln!("{line}"));
     let (json, violations) = if let Some(trial) = args.streams {
         let report = streams(&StreamOptions { binary, trial, kills, seed }, say).await?;
         (serde_json::to_string_pretty(&report), report.violations)
     } else {
-        let life = std::time::Duration::from_millis(args.life_ms);
+        let life = Duration::from_millis(args.life_ms);
         let report =
             crash(&CrashOptions { kills, seed, life, ..CrashOptions::new(binary) }, say).await?;
         (serde_json::to_string_pretty(&report), report.violations)
     };
     println!("{}", json.unwrap_or_default());
-    Ok(violations.is_empty())
+    Ok(if violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -90,6 +90,11 @@ impl Assembler {
         Ok(false)
     }
 
+    /// Whether any text, reasoning or tool call has arrived.
+    pub(super) fn has_content(&self) -> bool {
+        self.last_content.is_some()
+    }
+
     fn content(&mut self, any: bool, at: Duration) {
         if !any {
             return;

@@ -182,6 +182,11 @@ impl Node {
         self.launch.log_file()
     }
 
+    /// Its configuration file, which every start writes anew.
+    pub fn config_file(&self) -> PathBuf {
+        self.launch.config_file()
+    }
+
     /// The last lines of its log.
     pub fn log_tail(&self) -> String {
         log_tail(&self.log_file())
@@ -310,6 +315,10 @@ impl Launch {
         self.folder.join("log")
     }
 
+    fn config_file(&self) -> PathBuf {
+        self.folder.join("config.toml")
+    }
+
     fn failure(&self, cause: Cause) -> Failure {
         let log = log_tail(&self.log_file());
         Failure { node: self.index, binary: self.binary.clone(), cause, log }
@@ -343,7 +352,7 @@ impl Launch {
 
     fn command(&self, verb: &[String], ports: Ports) -> std::io::Result<Command> {
         std::fs::create_dir_all(&self.folder)?;
-        let config = self.folder.join("config.toml");
+        let config = self.config_file();
         std::fs::write(&config, &self.config)?;
         let log = std::fs::File::options().create(true).append(true).open(self.log_file())?;
         let mut command = Command::new(&self.binary);

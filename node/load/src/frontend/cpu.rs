@@ -8,7 +8,7 @@ const TICKS: u64 = 100;
 
 /// What a process has used so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct CpuTime {
+pub(crate) struct CpuTime {
     /// User and system time of the process, ended threads included; exact to two ticks of 10 ms.
     whole: Duration,
     /// Time on a CPU of each living thread, exact to the nanosecond.
@@ -17,7 +17,7 @@ pub(super) struct CpuTime {
 
 impl CpuTime {
     /// Reads both; none when the process is gone.
-    pub(super) fn of(pid: u32) -> Option<Self> {
+    pub(crate) fn of(pid: u32) -> Option<Self> {
         let whole = whole(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?;
         let mut threads = BTreeMap::new();
         for entry in std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
@@ -34,7 +34,7 @@ impl CpuTime {
     }
 
     /// CPU time used since `before`: by the threads' exact clocks, unless one has ended in between.
-    pub(super) fn since(&self, before: &Self) -> Duration {
+    pub(crate) fn since(&self, before: &Self) -> Duration {
         let whole = self.whole.saturating_sub(before.whole);
         let ended = before.threads.keys().any(|id| !self.threads.contains_key(id));
         if ended || self.threads.is_empty() {

@@ -1,6 +1,6 @@
 //! A constraint in the compiler's language.
 
-use super::{GrammarError, SCHEMA_DEPTH_MAX};
+use super::{GrammarError, SCHEMA_DEPTH_MAX, gbnf};
 use crate::Tokenizer;
 use llguidance::JsonCompileOptions;
 use llguidance::api::{GrammarWithLexer, TopLevelGrammar};
@@ -64,10 +64,23 @@ impl Parts<'_> {
     }
 
     fn text(&mut self, text: &TextForm) -> Result<String, GrammarError> {
-        self.json(match text {
-            TextForm::JsonObject => None,
-            TextForm::JsonSchema(schema) => Some(schema),
-        })
+        let lark = match text {
+            TextForm::JsonObject => return self.json(None),
+            TextForm::JsonSchema(schema) => return self.json(Some(schema)),
+            TextForm::Regex(regex) => {
+                let whole = regex.strip_prefix('^').unwrap_or(regex);
+                let whole =
+                    whole.strip_suffix('$').filter(|it| !it.ends_with('\\')).unwrap_or(whole);
+                format!("start: /{}/", llguidance::regex_to_lark(whole, ""))
+            }
+            TextForm::Grammar(rules) if rules.contains("::=") => gbnf::to_lark(rules)?,
+            TextForm::Grammar(rules) => rules.clone(),
+            // Only the server that enforces a tag can read it.
+            TextForm::Tag(_) => "start: /(?s:.*)/".into(),
+        };
+        let name = Some("text".into());
+        self.schemas.push(GrammarWithLexer { name, ..GrammarWithLexer::from_lark(lark) });
+        Ok("@text".into())
     }
 
     fn calls(&mut self, calls: &Calls) -> Result<String, GrammarError> {

@@ -2,6 +2,7 @@
 
 use super::json;
 use super::shape::Shape;
+use crate::Tokenizer;
 use minijinja::Value;
 use std::borrow::Borrow;
 use std::fmt;
@@ -17,6 +18,18 @@ struct Inner {
     json: serde_json::Value,
     shape: Shape,
     value: OnceLock<Value>,
+    /// Cached result of [`Message::quoted`], with the control tokens that it is for.
+    quoted: OnceLock<(blake3::Hash, Option<Message>)>,
+}
+
+impl Message {
+    /// The same with its control tokens [quoted](Tokenizer::quote).
+    pub fn quoted(&self, tokenizer: &Tokenizer) -> Self {
+        let (quote, digest) =
+            (|| tokenizer.quote_json(self).map(Self::from), tokenizer.quotes_digest());
+        let (known, quoted) = self.0.quoted.get_or_init(|| (digest, quote()));
+        if *known == digest { quoted.clone() } else { quote() }.unwrap_or_else(|| self.clone())
+    }
 }
 
 /// What can be rendered as a message or a tool.
@@ -51,7 +64,7 @@ impl AsMessage for Message {
 impl From<serde_json::Value> for Message {
     fn from(json: serde_json::Value) -> Self {
         let shape = Shape::of(&json);
-        Self(Arc::new(Inner { json, shape, value: OnceLock::new() }))
+        Self(Arc::new(Inner { json, shape, value: OnceLock::new(), quoted: OnceLock::new() }))
     }
 }
 

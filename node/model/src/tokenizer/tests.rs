@@ -143,6 +143,7 @@ fn without_table(tokenizer: &Tokenizer) -> Tokenizer {
     let special = tokenizer.inner.special.clone();
     Tokenizer {
         inner: std::sync::Arc::new(super::Inner {
+            quotes: super::quotes::Quotes::new(&upstream).unwrap(),
             upstream,
             special,
             table: None,

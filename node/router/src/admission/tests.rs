@@ -1,3 +1,5 @@
+mod load;
+
 use super::*;
 use proptest::prelude::*;
 

@@ -118,6 +118,7 @@ impl Answers {
                 }
             }
             StreamItem::Logprobs(_)
+            | StreamItem::Ignored(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => {}

@@ -124,6 +124,7 @@ impl World {
             known: agent.prefix.clone(),
             max_tokens,
             pinned,
+            follows: agent.turn > 0,
             tools: super::Tools {
                 stop: protocol::kv::Stop::ToolCalls,
                 latency: None,

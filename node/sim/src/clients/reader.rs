@@ -43,6 +43,12 @@ impl Reader {
         reader
     }
 
+    /// The same with a timeout, unless that is 0.
+    pub(super) fn within(self, patience: Span) -> Self {
+        let leaves_after = self.leaves_after.or((patience > Span::ZERO).then_some(patience));
+        Self { leaves_after, ..self }
+    }
+
     pub(super) fn leaves_after(&self) -> Option<Span> {
         self.leaves_after
     }

@@ -22,6 +22,8 @@ pub struct Player {
     firsts: VecDeque<usize>,
     /// The requests that follow a tool call.
     returns: BTreeSet<usize>,
+    /// The first request of each session, and those without one.
+    openings: BTreeSet<usize>,
 }
 
 /// What a request sends.
@@ -50,7 +52,12 @@ impl Player {
         }
         let calls = |last: &usize| requests.get(*last).is_some_and(|it| it.stop == Stop::ToolCalls);
         let returns = next.iter().filter(|(last, _)| calls(last)).map(|(_, next)| *next).collect();
-        Self { scenario: scenario.clone(), requests, next, firsts, returns }
+        let mut seen = BTreeSet::new();
+        let mut opens =
+            |request: &TraceRequest| request.session.clone().is_none_or(|it| seen.insert(it));
+        let openings =
+            (0..).zip(&requests).filter_map(|(number, it)| opens(it).then_some(number)).collect();
+        Self { scenario: scenario.clone(), requests, next, firsts, returns, openings }
     }
 
     fn scaled(&self, span: Span) -> Span {
@@ -122,6 +129,7 @@ impl World {
             known: Vec::new(),
             max_tokens,
             pinned: None,
+            follows: player.is_some_and(|it| !it.openings.contains(&number)),
             tools: player.map(|it| it.tools(number)).unwrap_or_default(),
         };
         match self.ask(None, None, question).and_then(|id| self.clients.open.get_mut(&id)) {

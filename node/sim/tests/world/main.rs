@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // tests
 
 mod balance;
+mod overload;
 mod placement;
 mod plants;
 mod seeds;

@@ -2,19 +2,19 @@
 //! the attempt ends early, it opens the next one from the prompt and the tokens so far. Sampling
 //! depends only on the position, so the client gets the same answer.
 
+mod budget;
 mod prefill;
+mod setbacks;
 
-use super::crashes::{ALONE_AFTER, REMEMBERED};
 use super::{Context, Route, count};
 use prefill::{Handoff, Prefill};
 use protocol::controls::Logprobs;
-use protocol::event::MemberState;
 use protocol::hash::{PrefixHash, Token};
 use protocol::id::{NodeId, Target};
 use protocol::machine::Machine;
 use protocol::plan::{Announcement, Placed};
 use protocol::prompt::{
-    Cause, Finish, FinishReason, Prompt, PromptSources, Refusal, Resumed, StreamItem,
+    Cause, Finish, FinishReason, Patience, Prompt, PromptSources, Refusal, Resumed, StreamItem,
 };
 use protocol::time::{Span, Time};
 use protocol::wire::handshake::VERSION_6;
@@ -22,10 +22,6 @@ use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use router::{Answering, InFlight, Placement};
 use std::sync::Arc;
 
-/// The request ends with this loss, so that a prompt that kills engines or nodes stops there.
-const LOSSES_MAX: usize = 3;
-/// Times that an answer is begun again because no engine can continue it.
-const RESTARTS_MAX: u8 = 3;
 /// Between two looks at the serving node, at other places, or at a client that does not read.
 const LOOK_EVERY: Span = Span::millis(100);
 /// Looks for a place after a setback: ten seconds, in which an engine or a node can restart.
@@ -103,6 +99,7 @@ pub struct Ask {
     context: Arc<Context>,
     prompt: Prompt,
     route: Route,
+    arrived: Time,
     attempt: Option<Attempt>,
     prefill: Option<Prefill>,
     handoff: Option<Handoff>,
@@ -140,6 +137,7 @@ impl Ask {
             context,
             prompt,
             route,
+            arrived: now,
             attempt: None,
             prefill: None,
             handoff: None,
@@ -172,6 +170,10 @@ impl Ask {
         out: &mut Vec<Out>,
     ) -> Self {
         let mut ask = Self::new(context, prompt, route, now);
+        let Prompt { hints, tenant, .. } = &mut ask.prompt;
+        let target =
+            Patience { first_token: ask.route.needs.ttft_ms.map(Span::from_ms), answer: None };
+        hints.patience = hints.patience.min(target).min(ask.context.leaves.patience(tenant, now));
         match ask.context.crashes.of(&ask.prompt, 0, now) {
             Ok(crashes) => {
                 ask.crashes = crashes;
@@ -219,7 +221,7 @@ impl Ask {
             let tokens = [prompt.tokens.as_slice(), &self.answered].concat();
             prompt.prefix = Arc::new(self.route.key.chain(&prompt.prefix, &tokens));
             prompt.tokens = Arc::new(tokens);
-            prompt.limits.max_tokens = prompt.limits.max_tokens.saturating_sub(answered);
+            prompt.limits.max_tokens = prompt.limits.max_tokens.saturating_sub(answered).max(1);
             prompt.hints.osl = prompt.hints.osl.map(|osl| osl.saturating_sub(answered).max(1));
         }
         prompt
@@ -240,7 +242,7 @@ impl Ask {
         }
         if self.sources.is_some() {
             // An older node takes the answer so far for a part of the prompt.
-            let matters = prompt.constraint.is_some() || prompt.controls.version() == VERSION_6;
+            let matters = prompt.constraint.is_some() || prompt.controls.version() >= VERSION_6;
             let older = loads.older_than(VERSION_6);
             if matters { avoid.extend(older) } else { fallbacks.extend(older) }
         }
@@ -263,7 +265,12 @@ impl Ask {
         flight
     }
 
-    fn open(&mut self, prompt: Prompt, placement: Placement, now: Time, out: &mut Vec<Out>) {
+    fn open(&mut self, mut prompt: Prompt, placement: Placement, now: Time, out: &mut Vec<Out>) {
+        prompt.hints.follows &= placement.is_known();
+        prompt.hints.patience = match self.sources {
+            None => prompt.hints.patience.after(now.since(self.arrived)),
+            Some(_) => Patience::default(),
+        };
         let (Placement { placed, wait, prefill, .. }, resumed) =
             (placement.clone(), count(&self.answered));
         // Once it is under way, a request is not refused for its time targets.
@@ -314,90 +321,6 @@ impl Ask {
         }
     }
 
-    /// Closes the open attempt, which ended early; `None` if that also ends the request.
-    fn close(&mut self, cause: Cause, refusal: Refusal, out: &mut Vec<Out>) -> Option<Attempt> {
-        let attempt = self.close_both(out)?;
-        out.push(Out::Setback(attempt.placed.plan.prefill.node, cause));
-        let known = attempt.retry && matches!(cause, Cause::Lost | Cause::Gone);
-        self.losses.extend((cause.is_loss() && !known).then_some(attempt.placed.plan.prefill));
-        self.bounced |= matches!(cause, Cause::Busy | Cause::Drained | Cause::Preempted);
-        self.moved = self.sources.is_some();
-        if self.moved && count(&self.answered) >= self.prompt.limits.max_tokens {
-            self.finish(FinishReason::Length, count(&self.answered), out);
-        } else if self.losses.len() >= LOSSES_MAX || self.is_on_behalf() {
-            self.fail(refusal, out);
-        } else {
-            self.refusal = Some(refusal);
-            self.cause = self.cause.or(self.moved.then_some(cause));
-        }
-        (!self.over).then_some(Attempt { flight: None, answering: None, ..attempt })
-    }
-
-    fn set_back(&mut self, cause: Cause, refusal: Refusal, now: Time, out: &mut Vec<Out>) {
-        let Some(attempt) = self.close(cause, refusal, out) else { return };
-        let node = attempt.placed.plan.prefill.node;
-        let left_out = if cause == Cause::Failed { &mut self.failed } else { &mut self.tried };
-        left_out.push(node);
-        self.go_on(now, out);
-    }
-
-    /// The engine ended the answer for want of room: in its pool for now, or in its context.
-    fn preempted(&mut self, now: Time, out: &mut Vec<Out>) {
-        let busy = Refusal::Busy { retry_after: Span::secs(1) };
-        let Some(Attempt { mut placed, resumed, .. }) = self.close(Cause::Preempted, busy, out)
-        else {
-            return;
-        };
-        let node = placed.plan.prefill.node;
-        if resumed == count(&self.answered) {
-            self.tried.push(node);
-        } else if self.state_of(&placed) == Some(MemberState::Draining) {
-            // The router leaves that node out, but it finishes what no other can.
-            let mut prompt = self.continued();
-            placed.plan.sources.clear();
-            let placed = self.place(&mut prompt, &[], now).unwrap_or_else(|_| placed.into());
-            return self.open(prompt, placed, now, out);
-        }
-        self.go_on(now, out);
-    }
-
-    fn refused(&mut self, refusal: Refusal, now: Time, out: &mut Vec<Out>) {
-        let started = self.sources.is_some();
-        let cause = match refusal {
-            Refusal::Gone => Cause::Gone,
-            Refusal::Failed(_) => Cause::Failed,
-            Refusal::Crashed(_) => {
-                self.crashes = (self.crashes + 1).min(ALONE_AFTER);
-                self.context.crashes.note(&self.prompt, 0, self.crashes, now, REMEMBERED);
-                Cause::Crashed
-            }
-            Refusal::Banned { retry_after } => {
-                self.context.crashes.note(&self.prompt, 0, ALONE_AFTER + 1, now, retry_after);
-                return self.fail(refusal, out);
-            }
-            // A new request tries one other place, so that an overload does not multiply.
-            Refusal::Busy { .. } if started || !self.bounced => Cause::Busy,
-            Refusal::TooLong { .. } if started => {
-                return self.finish(FinishReason::ContextFull, count(&self.answered), out);
-            }
-            Refusal::Unsupported(_) if !self.answered.is_empty() => return self.restart(now, out),
-            _ => return self.fail(refusal, out),
-        };
-        self.set_back(cause, refusal, now, out);
-    }
-
-    /// The engine cannot continue the answer. It begins again if the client has seen none of it; otherwise
-    /// the client learns what interrupted it, which is worth a retry.
-    fn restart(&mut self, now: Time, out: &mut Vec<Out>) {
-        if !self.route.may_restart || self.restarts >= RESTARTS_MAX {
-            return self.fail(self.refusal.clone().unwrap_or(Refusal::Gone), out);
-        }
-        self.restarts += 1;
-        self.close_both(out);
-        self.answered.clear();
-        self.go_on(now, out);
-    }
-
     fn item(&mut self, item: StreamItem, now: Time, out: &mut Vec<Out>) {
         let item = self.with_handed_over(item, out);
         let Some(attempt) = &mut self.attempt else { return };
@@ -413,7 +336,10 @@ impl Ask {
                     let (outcome, kept) = (attempt.placed.outcome.clone(), attempt.resumed);
                     pass(StreamItem::Resumed(Box::new(Resumed { cause, kept, started, outcome })));
                 }
+                // It goes on after its reasoning was closed.
+                None if self.sources.is_some() => {}
                 None => {
+                    self.context.leaves.stayed(&self.prompt.tenant, now.since(self.arrived), false);
                     self.sources = Some(started.prompt);
                     pass(StreamItem::Started(started));
                 }
@@ -421,12 +347,15 @@ impl Ask {
             StreamItem::Logprobs(logprobs) => attempt.logprobs = Some(logprobs),
             StreamItem::Tokens(tokens) => {
                 attempt.logprobs.take().map(StreamItem::Logprobs).into_iter().for_each(&mut pass);
+                let new = self.answered.len();
                 self.answered.extend(&tokens);
                 pass(StreamItem::Tokens(tokens));
                 (self.looks, self.bounced) = (0, false);
                 self.busy.clear();
                 self.tried.clear();
+                self.enforce_budget(new, now, out);
             }
+            StreamItem::Ignored(_) => pass(item),
             StreamItem::Finished(Finish { reason: FinishReason::ContextFull, .. })
                 if self.sources.is_some() =>
             {
@@ -435,6 +364,7 @@ impl Ask {
             StreamItem::Finished(Finish { reason, prompt, output_tokens }) => {
                 let output_tokens = output_tokens.saturating_add(attempt.resumed);
                 attempt.answering.take().into_iter().for_each(|it| it.ended(output_tokens, now));
+                self.context.leaves.stayed(&self.prompt.tenant, now.since(self.arrived), true);
                 if !self.moved {
                     self.sources = Some(prompt);
                 }
@@ -453,65 +383,6 @@ impl Ask {
                 pass(if private { StreamItem::NoPins } else { item });
             }
             StreamItem::Resumed(_) | StreamItem::Held(_) | StreamItem::NoPins => {}
-        }
-    }
-
-    fn bounce(&mut self, answer: ServeAnswer, now: Time, out: &mut Vec<Out>) {
-        if self.is_on_behalf() {
-            self.end(out);
-            return out.push(Out::Answer(answer));
-        }
-        if self.bounced {
-            return self.refused(Refusal::Gone, now, out);
-        }
-        let busy = Refusal::Busy { retry_after: Span::secs(1) };
-        let Some(attempt) = self.close(Cause::Busy, busy, out) else { return };
-        self.busy.push(attempt.placed.plan.prefill.node);
-        self.go_on(now, out);
-    }
-
-    /// The state of the node of a placement; `None` if it has restarted or is forgotten.
-    fn state_of(&self, placed: &Placed) -> Option<MemberState> {
-        let target = placed.plan.prefill;
-        let node = self.context.loads.node(&target.node)?;
-        (node.view.incarnation == target.incarnation).then_some(node.view.state)
-    }
-
-    /// Whether the node of a placement still offers its engine.
-    fn is_offered(&self, placed: &Placed) -> bool {
-        let target = placed.plan.prefill;
-        let node = self.context.loads.node(&target.node);
-        node.is_some_and(|node| node.view.engines.iter().any(|it| it.engine == target.engine))
-    }
-
-    /// Leaves an engine that is being removed, or a node that drains or seems gone, if there is a better
-    /// place. The stream of a node that is gone would take seconds to time out.
-    fn look_at_node(&mut self, now: Time, out: &mut Vec<Out>) {
-        let Some(attempt) = &self.attempt else { return };
-        let node = attempt.placed.plan.prefill.node;
-        let mut avoid = self.context.loads.doubted(now);
-        let (state, offered) = (self.state_of(&attempt.placed), self.is_offered(&attempt.placed));
-        let lives = matches!(state, Some(MemberState::Alive | MemberState::Draining));
-        let seems_gone = node != self.context.me && (!lives || avoid.contains(&node));
-        let silent = if seems_gone { attempt.silent.saturating_add(1) } else { 0 };
-        let harmless = attempt.retry || self.losses.len() + 1 < LOSSES_MAX;
-        self.looks += u32::from(attempt.retry);
-        self.attempt.iter_mut().for_each(|attempt| attempt.silent = silent);
-        let cause = match state {
-            _ if self.is_on_behalf() => return,
-            Some(MemberState::Draining) => Cause::Drained,
-            // A mere suspicion does not end a request.
-            _ if silent >= 2 && harmless => Cause::Lost,
-            Some(MemberState::Alive) if !offered => Cause::Drained,
-            _ => return,
-        };
-        // Another engine of the same node may take over from one that is being removed.
-        avoid.extend((cause == Cause::Lost).then_some(node));
-        let mut prompt = self.continued();
-        if let Ok(placed) = self.place(&mut prompt, &avoid, now)
-            && self.close(cause, Refusal::Gone, out).is_some()
-        {
-            self.open(prompt, placed, now, out);
         }
     }
 
@@ -563,6 +434,10 @@ impl Machine for Ask {
                 let answering = self.attempt.as_mut().and_then(|it| it.answering.take());
                 let begun = answering.filter(|_| !self.answered.is_empty());
                 begun.into_iter().for_each(|it| it.ended(count(&self.answered), now));
+                let (age, started) = (now.since(self.arrived), self.sources.is_some());
+                if !(started && self.route.may_cut) {
+                    self.context.leaves.left(&self.prompt.tenant, age, started, now);
+                }
                 self.end(out);
             }
             In::Stop => self.fail(Refusal::Gone, out),

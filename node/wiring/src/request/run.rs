@@ -13,7 +13,7 @@ use protocol::plan::Source;
 use protocol::prompt::{Finish, FinishReason, PromptSources, Refusal, StreamItem};
 use protocol::time::{Span, Time};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
-use router::admission::{self, Arrival};
+use router::admission::{self, Arrival, Turn};
 use std::sync::Arc;
 
 /// Longest wait for slots after admission: as long as others may hold them.
@@ -26,6 +26,8 @@ const QUEUED_TOKENS: usize = 1024;
 const ANSWER_TOKENS: u32 = 1024;
 /// Between two looks at a source that is computing, and the shortest pause before a look for slots.
 const LOOK_EVERY: Span = Span::millis(10);
+/// The queue has no timer, so an attempt that waits there reminds it so often.
+const REMIND_EVERY: Span = Span::secs(1);
 /// Longest wait for the entry node to take an answer. It gives its client up before that, and this
 /// is for one that does not.
 pub const READ_WITHIN: Span = Span(ask::TAKEN_WITHIN.0 + Span::secs(30).0);
@@ -47,6 +49,8 @@ pub struct Engine {
     pub draining: bool,
     /// Its node has an object store.
     pub bucket: bool,
+    /// The prompt's options that it lacks.
+    pub ignored: Vec<String>,
     /// The key of the prompt's prefix hashes.
     pub key: RoutingKey,
 }
@@ -136,6 +140,7 @@ pub struct Run {
     ticket: RequestId,
     state: State,
     arrived: Time,
+    remind_at: Time,
     /// When it first found no slots.
     short_since: Option<Time>,
     started: bool,
@@ -182,6 +187,7 @@ impl Run {
             ticket,
             state,
             arrived,
+            remind_at: now + REMIND_EVERY,
             short_since,
             started: false,
             pins_end: None,
@@ -275,14 +281,24 @@ impl Run {
     }
 
     fn enqueue(&mut self, uncached: u32, out: &mut Vec<Out>) {
-        let ServeRequest { prompt, resumed, crashes, .. } = &self.request;
+        let ServeRequest { prompt, resumed, crashes, placed, .. } = &self.request;
         self.state = State::Queued;
         if self.engine.shares_kv && prompt.tokens.len() >= QUEUED_TOKENS {
             out.push(Out::Store(kvstore::In::Queued(Box::new(self.prepare(LeaseId(0))))));
         }
         // An answer that cannot be continued needs room for all of it.
         let answer = if prompt.constraint.is_some() { u32::MAX } else { ANSWER_TOKENS };
+        let (estimate, is_cached) = (placed.plan.estimate, uncached <= count(&prompt.tokens) / 2);
+        let per_token_ms =
+            f64::from(estimate.prefill_ms) / f64::from(estimate.computed_tokens.max(1));
         out.push(Out::Enqueue(Arrival {
+            prefill: Span::from_ms(per_token_ms * f64::from(uncached)),
+            turn: match (prompt.hints.follows, is_cached) {
+                (false, _) => Turn::First,
+                (true, true) => Turn::Cached,
+                (true, false) => Turn::Evicted,
+            },
+            patience: prompt.hints.patience,
             tokens: count(&prompt.tokens).saturating_add(prompt.limits.max_tokens.min(answer)),
             id: self.ticket,
             strict: prompt.hints.strict_priority,
@@ -377,8 +393,11 @@ impl Run {
             }
             _ => {}
         }
-        let pins_end = self.pins_end.take_if(|_| matches!(item, StreamItem::Started(_)));
-        let items = [item].into_iter().chain(pins_end.map(StreamItem::PinsEnd));
+        let starts = matches!(item, StreamItem::Started(_));
+        let pins_end = self.pins_end.take_if(|_| starts).map(StreamItem::PinsEnd);
+        let ignored = (starts && !self.engine.ignored.is_empty())
+            .then(|| StreamItem::Ignored(self.engine.ignored.clone()));
+        let items = [item].into_iter().chain(pins_end).chain(ignored);
         out.extend(items.map(|item| Out::Answer(ServeAnswer::Item(item))));
     }
 
@@ -470,12 +489,19 @@ impl Machine for Run {
                 self.state = State::Queued;
                 out.push(Out::Queue(admission::In::Again(self.ticket)));
             }
+            State::Queued => {
+                self.remind_at = now + REMIND_EVERY;
+                out.push(Out::Queue(admission::In::Again(self.ticket)));
+            }
             _ => {}
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        let (State::Awaiting(at, _) | State::Paused(at)) = self.state else { return None };
-        Some(at)
+        match self.state {
+            State::Awaiting(at, _) | State::Paused(at) => Some(at),
+            State::Queued if self.short_since.is_none() => Some(self.remind_at),
+            _ => None,
+        }
     }
 }

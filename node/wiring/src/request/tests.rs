@@ -4,7 +4,7 @@ use super::{Ask, Context, Route, Run, ask, run};
 use protocol::block::StorageId;
 use protocol::card::BlobDigest;
 use protocol::constraint::{Constraint, Form, Lead, TextForm};
-use protocol::controls::{Controls, Logprobs};
+use protocol::controls::{Controls, Logprobs, ThinkingBudget};
 use protocol::event::{Contact, EngineLoad, EngineReport, MemberState, MemberView};
 use protocol::hash::{HASH_VERSION, RoutingKey, RoutingNamespace, Token};
 use protocol::id::{EngineId, Incarnation, NodeId, RequestId, TenantId};
@@ -391,6 +391,7 @@ fn a_jump_of_the_clock_costs_a_waiting_request_one_look() {
 fn crash(entry: &mut Entry) -> bool {
     let engine = run::Engine {
         requests: 0,
+        ignored: Vec::new(),
         context: 4096,
         owns_kv: true,
         bucket: false,
@@ -511,4 +512,22 @@ fn a_prefill_elsewhere_counts_as_computed_and_its_loss_costs_no_attempt() {
     entry.item(StreamItem::Started(Started { serving_node: node(2), prompt, queued: Span::ZERO }));
     let [ServeAnswer::Item(StreamItem::Started(told))] = &entry.answers[..] else { panic!() };
     assert_eq!((told.prompt.cached(), told.prompt.computed, &entry.prefill), (300, 700, &None));
+}
+
+#[test]
+fn reasoning_is_closed_at_its_budget_and_another_attempt_goes_on_from_there() {
+    let closing = vec![Token(5), Token(6)];
+    for (said, is_closed) in [([7, 8, 9], true), ([7, 6, 9], false)] {
+        let (mut entry, mut out) = (Entry::new(1), Vec::new());
+        let budget =
+            ThinkingBudget { tokens: 3, opens: None, closes: Token(6), closing: closing.clone() };
+        let route = Route { budget: Some(budget), ..Route::new([1; 32], key()) };
+        entry.ask = Some(Ask::start(entry.context.clone(), prompt(1), route, entry.now, &mut out));
+        entry.take(out);
+        entry.item(started(PROMPT_TOKENS));
+        entry.item(StreamItem::Tokens(said.map(Token).to_vec()));
+        let written = ServeAnswer::Item(StreamItem::Tokens(closing.clone()));
+        assert_eq!(entry.answers.contains(&written), is_closed);
+        assert_eq!(entry.open.unwrap().prompt.tokens.ends_with(&closing), is_closed);
+    }
 }

@@ -10,7 +10,34 @@ use serde_json::{Value, json};
 pub(super) enum Grammar {
     /// The whole answer is JSON.
     Schema(Value),
+    Regex(String),
+    /// In GBNF, or in Lark's notation.
+    Rules(String),
     Tag(Value),
+}
+
+impl Grammar {
+    fn new(form: &TextForm) -> Result<Self, Refusal> {
+        Ok(match form {
+            TextForm::JsonObject => Self::Schema(schema(None)?),
+            TextForm::JsonSchema(text) => Self::Schema(schema(Some(text))?),
+            TextForm::Regex(regex) => Self::Regex(regex.clone()),
+            TextForm::Grammar(rules) => Self::Rules(rules.clone()),
+            TextForm::Tag(tag) => {
+                Self::Tag(serde_json::from_str(tag).or_else(|_| unsupported("this tag"))?)
+            }
+        })
+    }
+
+    /// As a part of a structural tag.
+    fn part(self) -> Value {
+        match self {
+            Self::Schema(schema) => json!({"type": "json_schema", "json_schema": schema}),
+            Self::Regex(regex) => json!({"type": "regex", "pattern": regex}),
+            Self::Rules(rules) => json!({"type": "grammar", "grammar": rules}),
+            Self::Tag(tag) => tag["format"].clone(),
+        }
+    }
 }
 
 /// A server applies a grammar from its first token, so it cannot continue an answer.
@@ -19,11 +46,14 @@ pub(super) fn of(constraint: &Constraint, resumed: u32) -> Result<Grammar, Refus
         return unsupported("the rest of a JSON answer or a forced call");
     }
     let form = match (&constraint.lead, &constraint.form) {
-        (Lead::None, Form::Text(form)) => return schema(text(form)).map(Grammar::Schema),
-        (_, Form::Text(form)) => json_text(text(form))?,
+        // A client's tag describes the reasoning too.
+        (Lead::None, Form::Text(form)) | (_, Form::Text(form @ TextForm::Tag(_))) => {
+            return Grammar::new(form);
+        }
+        (_, Form::Text(form)) => Grammar::new(form)?.part(),
         (_, Form::Calls(wanted)) => calls(wanted)?,
         (_, Form::TextOrCalls(form, wanted)) => {
-            either(vec![json_text(text(form))?, calls(wanted)?])
+            either(vec![Grammar::new(form)?.part(), calls(wanted)?])
         }
     };
     let format = match &constraint.lead {
@@ -36,32 +66,30 @@ pub(super) fn of(constraint: &Constraint, resumed: u32) -> Result<Grammar, Refus
     Ok(Grammar::Tag(json!({"type": "structural_tag", "format": format})))
 }
 
-/// For a server that takes only a schema.
-pub(super) fn schema_only(job: &Job) -> Result<Option<Value>, Refusal> {
+/// For a server without structural tags.
+pub(super) fn alone(job: &Job) -> Result<Option<Grammar>, Refusal> {
     let Job { constraint: Some(constraint), resumed, .. } = job else { return Ok(None) };
     match (&constraint.lead, &constraint.form) {
         _ if *resumed > 0 => unsupported("the rest of a JSON answer"),
         (Lead::Through(_), _) => unsupported("JSON answers after reasoning"),
         (_, Form::Calls(_)) => unsupported("a tool_choice that forces a call"),
         (_, Form::TextOrCalls(..)) => unsupported("JSON answers together with tools"),
-        (_, Form::Text(form)) => schema(text(form)).map(Some),
+        (_, Form::Text(form)) => Grammar::new(form).map(Some),
     }
 }
 
-pub(super) fn text(form: &TextForm) -> Option<&Schema> {
-    match form {
-        TextForm::JsonObject => None,
-        TextForm::JsonSchema(schema) => Some(schema),
+/// For a server that takes only a schema.
+pub(super) fn schema_only(job: &Job) -> Result<Option<Value>, Refusal> {
+    match alone(job)? {
+        Some(Grammar::Schema(schema)) => Ok(Some(schema)),
+        Some(_) => unsupported("other forms than JSON"),
+        None => Ok(None),
     }
 }
 
 pub(super) fn schema(schema: Option<&Schema>) -> Result<Value, Refusal> {
     let Some(schema) = schema else { return Ok(json!({"type": "object"})) };
     serde_json::from_str(&schema.text).or_else(|_| unsupported("this schema"))
-}
-
-fn json_text(of: Option<&Schema>) -> Result<Value, Refusal> {
-    Ok(json!({"type": "json_schema", "json_schema": schema(of)?}))
 }
 
 fn sequence(elements: Vec<Value>) -> Value {
@@ -81,7 +109,7 @@ fn reasoning(opens: &str, closes: &str) -> Value {
 fn calls(Calls { shape, begun, tools, parallel }: &Calls) -> Result<Value, Refusal> {
     let (mut first, mut more) = (Vec::new(), Vec::new());
     for Callable { name, parameters } in tools {
-        let arguments = json_text(parameters.as_ref())?;
+        let arguments = Grammar::Schema(schema(parameters.as_ref())?).part();
         let call = |head: &str| json!({"type": "tag", "begin": head, "content": arguments, "end": shape.close});
         let head = format!("{}{}{}", shape.open, Value::from(&**name), shape.arguments);
         first.extend(head.strip_prefix(begun).map(call));

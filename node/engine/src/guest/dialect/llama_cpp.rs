@@ -1,8 +1,9 @@
 //! llama.cpp's server, through its own route: the one for OpenAI's API leaves control tokens out.
 
+use super::grammar::{self, Grammar};
 use super::{
-    Call, Dialect, LLAMA_CPP, Request, Takes, add, count, grammar, items, llama_cpp_sampling,
-    openai, plain, text, tokens,
+    Call, Dialect, LLAMA_CPP, Request, Takes, add_options, count, items, llama_cpp_sampling,
+    openai, plain, text, tokens, unsupported,
 };
 use crate::guest::endpoint::{LOAD_WITHIN, ServerError};
 use crate::guest::reply::{self, Error, Reply};
@@ -15,6 +16,15 @@ const COMPLETION: &str = "/completion";
 
 /// With this it fails all running requests when slots that share one cache have filled it.
 pub(in crate::guest) const CACHE_FULL: &str = "Context size has been exceeded";
+
+/// It has no `min_tokens`, but its `ignore_eos` bans the stop tokens, so a first attempt can end there.
+#[rustfmt::skip]
+pub(super) const OPTIONS: [&str; 22] = [
+    "min_tokens", "ignore_eos", "samplers", "typical_p", "top_n_sigma", "min_keep", "repeat_last_n", "n_indent",
+    "xtc_probability", "xtc_threshold", "dynatemp_range", "dynatemp_exponent", "adaptive_target", "adaptive_decay",
+    "dry_multiplier", "dry_base", "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers",
+    "mirostat", "mirostat_tau", "mirostat_eta",
+];
 
 pub(in crate::guest) struct LlamaCpp;
 
@@ -41,7 +51,7 @@ pub(in crate::guest) async fn examine(server: &mut Server) -> Result<(), ServerE
     server.max_batch = number(&props["total_slots"]);
     server.kv_tokens = server.context.saturating_mul(server.max_batch);
     server.watch = Watch::new(format!("{path}&autoload=false"), facts, &props, &server.model);
-    server.quirks.may_share_slots = true;
+    (server.quirks.may_share_slots, server.quirks.stops_at_min_tokens) = (true, true);
     server.speaks(LlamaCpp, Takes::Tokens);
     Ok(())
 }
@@ -51,6 +61,10 @@ impl Dialect for LlamaCpp {
         (COMPLETION, json!({"model": model, "prompt": "Hi", "n_predict": 0}))
     }
 
+    fn options(&self) -> &'static [&'static str] {
+        &OPTIONS
+    }
+
     fn for_messages(&self) -> Box<dyn Dialect> {
         openai::messages(Some(LLAMA_CPP))
     }
@@ -58,17 +72,25 @@ impl Dialect for LlamaCpp {
     fn request(&self, call: &Call<'_>) -> Result<Request, Refusal> {
         plain(call.job)?;
         let mut body = llama_cpp_sampling(call);
-        add(
-            &mut body,
-            [
-                ("model", Some(call.model.into())),
-                ("n_predict", Some(call.max_tokens.into())),
-                // In the order of the other engines, and without those that its flags or the file add.
-                ("samplers", Some(json!(["penalties", "temperature", "top_k", "top_p", "min_p"]))),
-                ("mirostat", Some(0.into())),
-                ("json_schema", grammar::schema_only(call.job)?),
-            ],
-        );
+        (body["model"], body["n_predict"]) = (call.model.into(), call.max_tokens.into());
+        let options = &call.job.controls.options;
+        if options.native.is_empty() {
+            // In the order of the other engines, and without those that its flags or the file add.
+            body["samplers"] = json!(["penalties", "temperature", "top_k", "top_p", "min_p"]);
+            body["mirostat"] = 0.into();
+        }
+        add_options(&mut body, call.job, LLAMA_CPP.options);
+        if options.min_tokens > call.job.resumed && call.job.constraint.is_none() {
+            body["ignore_eos"] = true.into();
+        }
+        match grammar::alone(call.job)? {
+            Some(Grammar::Schema(schema)) => body["json_schema"] = schema,
+            Some(Grammar::Rules(rules)) => body["grammar"] = rules.into(),
+            Some(_) => {
+                return unsupported("a regular expression or a structural tag; use a grammar");
+            }
+            None => {}
+        }
         // The node leaves at the stop token, before the last event tells what was cached.
         for flag in ["stream", "return_tokens", "timings_per_token"] {
             body[flag] = true.into();

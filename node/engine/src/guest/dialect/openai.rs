@@ -1,8 +1,8 @@
 //! OpenAI's Completions and Chat Completions APIs.
 
 use super::{
-    Call, Dialect, Request, Spelling, add, chat, count, grammar, items, logit_bias, plain, seed,
-    text, unsupported,
+    Call, Dialect, Request, Spelling, add, add_options, chat, count, grammar, items, logit_bias,
+    plain, seed, text, unsupported,
 };
 use crate::guest::reply::{self, Error, Reply};
 use model::Conversation;
@@ -41,7 +41,11 @@ fn message(message: &Value) -> Value {
 
 /// llama.cpp ignores `json_object`, so a `known` engine always gets a schema.
 fn response_format(form: &TextForm, known: bool) -> Result<Value, Refusal> {
-    let schema = grammar::text(form);
+    let schema = match form {
+        TextForm::JsonObject => None,
+        TextForm::JsonSchema(schema) => Some(schema),
+        _ => return unsupported("other forms than JSON"),
+    };
     if schema.is_none() && !known {
         return Ok(json!({"type": "json_object"}));
     }
@@ -103,6 +107,10 @@ impl Dialect for OpenAi {
         (COMPLETIONS, json!({"model": model, "prompt": "Hi", "max_tokens": 1}))
     }
 
+    fn options(&self) -> &'static [&'static str] {
+        self.engine.map_or(&[], |it| it.options)
+    }
+
     fn for_messages(&self) -> Box<dyn Dialect> {
         messages(None)
     }
@@ -133,6 +141,7 @@ impl Dialect for OpenAi {
         if let Some(Value::Object(all)) = self.engine.map(|it| super::sampling(job, it)) {
             all.into_iter().for_each(|(name, value)| body[name] = value);
         }
+        add_options(&mut body, job, self.options());
         if let Some(conversation) = call.conversation {
             self.add_conversation(&mut body, call, conversation)?;
             return Ok(Request::new(CHAT, body, None));

@@ -2,8 +2,8 @@
 
 use super::grammar::{self, Grammar};
 use super::{
-    Call, Dialect, Flag, Request, Setup, Takes, VLLM, add, count, items, logprobs, openai,
-    sampling, seed, text,
+    Call, Dialect, Flag, Request, Setup, Takes, VLLM, add, add_options, count, items, logprobs,
+    openai, sampling, seed, text,
 };
 use crate::guest::GuestKind;
 use crate::guest::endpoint::ServerError;
@@ -170,6 +170,10 @@ impl Dialect for Sglang {
         (GENERATE, json!({"input_ids": [0], "sampling_params": {"max_new_tokens": 1}}))
     }
 
+    fn options(&self) -> &'static [&'static str] {
+        VLLM.options
+    }
+
     fn for_messages(&self) -> Box<dyn Dialect> {
         openai::messages(Some(VLLM))
     }
@@ -177,9 +181,12 @@ impl Dialect for Sglang {
     fn request(&self, call: &Call<'_>) -> Result<Request, Refusal> {
         let job = call.job;
         let mut params = sampling(job, VLLM);
+        add_options(&mut params, job, self.options());
+        let least = params.as_object_mut().and_then(|fields| fields.shift_remove("min_tokens"));
         add(
             &mut params,
             [
+                ("min_new_tokens", least),
                 ("max_new_tokens", Some(call.max_tokens.into())),
                 ("stop_token_ids", Some(json!(job.limits.stop_tokens))),
                 ("sampling_seed", seed(job)),
@@ -187,6 +194,8 @@ impl Dialect for Sglang {
         );
         match job.constraint.as_ref().map(|it| grammar::of(it, job.resumed)).transpose()? {
             Some(Grammar::Schema(schema)) => params["json_schema"] = schema.to_string().into(),
+            Some(Grammar::Regex(regex)) => params["regex"] = regex.into(),
+            Some(Grammar::Rules(rules)) => params["ebnf"] = rules.into(),
             Some(Grammar::Tag(tag)) => params["structural_tag"] = tag.to_string().into(),
             None => {}
         }

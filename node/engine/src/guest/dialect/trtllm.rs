@@ -3,8 +3,8 @@
 
 use super::grammar::{self, Grammar};
 use super::{
-    Call, Dialect, Request, Spelling, Takes, VLLM, add, items, logprobs, openai, sampling, seed,
-    text, tokens, unsupported,
+    Call, Dialect, Request, Spelling, Takes, VLLM, add, add_options, items, logprobs, openai,
+    sampling, seed, text, tokens, unsupported,
 };
 use crate::guest::endpoint::ServerError;
 use crate::guest::events::Feed;
@@ -75,6 +75,10 @@ impl Dialect for TrtLlm {
         (COMPLETIONS, json!({"model": model, "prompt": [0], "max_tokens": 1}))
     }
 
+    fn options(&self) -> &'static [&'static str] {
+        SPELLING.options
+    }
+
     fn for_messages(&self) -> Box<dyn Dialect> {
         openai::messages(Some(SPELLING))
     }
@@ -88,6 +92,8 @@ impl Dialect for TrtLlm {
             Some(_) if !self.grammars => return unsupported("JSON answers or forced calls"),
             format => format.transpose()?.map(|format| match format {
                 Grammar::Schema(schema) => json!({"type": "json", "schema": schema}),
+                Grammar::Regex(regex) => json!({"type": "regex", "regex": regex}),
+                Grammar::Rules(rules) => json!({"type": "ebnf", "ebnf": rules}),
                 Grammar::Tag(tag) => tag,
             }),
         };
@@ -95,6 +101,7 @@ impl Dialect for TrtLlm {
         let priority = f64::from(job.priority);
         let priority = 0.5 + priority / (priority.abs() + PRIORITY_HALF) / 2.0;
         let mut body = sampling(job, SPELLING);
+        add_options(&mut body, job, self.options());
         add(
             &mut body,
             [

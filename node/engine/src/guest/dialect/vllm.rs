@@ -2,8 +2,8 @@
 
 use super::grammar::{self, Grammar};
 use super::{
-    Call, Dialect, Flag, Request, Setup, Takes, VLLM, count, items, logprobs, openai, sampling,
-    text, tokens,
+    Call, Dialect, Flag, Request, Setup, Takes, VLLM, add_options, count, items, logprobs, openai,
+    sampling, text, tokens,
 };
 use crate::guest::GuestKind;
 use crate::guest::events::Feed;
@@ -157,6 +157,10 @@ impl Dialect for Vllm {
         (COMPLETIONS, json!({"model": model, "prompt": [0], "max_tokens": 1}))
     }
 
+    fn options(&self) -> &'static [&'static str] {
+        &["ignore_eos", "min_tokens", "bad_words", "repetition_detection"]
+    }
+
     fn for_messages(&self) -> Box<dyn Dialect> {
         openai::messages(Some(VLLM))
     }
@@ -165,6 +169,7 @@ impl Dialect for Vllm {
         let job = call.job;
         let mut params = sampling(job, VLLM);
         params["stop_token_ids"] = json!(job.limits.stop_tokens);
+        add_options(&mut params, job, self.options());
         params["max_tokens"] = call.max_tokens.into();
         if let Some(seed) = job.sampling.chosen_seed() {
             params["seed"] = (seed % (1 << 63)).into();
@@ -173,6 +178,8 @@ impl Dialect for Vllm {
         if let Some(constraint) = &job.constraint {
             params["structured_outputs"] = match grammar::of(constraint, job.resumed)? {
                 Grammar::Schema(schema) => json!({"json": schema}),
+                Grammar::Regex(regex) => json!({"regex": regex}),
+                Grammar::Rules(rules) => json!({"grammar": rules}),
                 Grammar::Tag(tag) => json!({"structural_tag": tag.to_string()}),
             };
         }

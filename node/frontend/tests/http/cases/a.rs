@@ -249,7 +249,7 @@ rows! {
                     "required": ["title"], "additionalProperties": false,
                 }}},
                 "metadata": {"user_id": "{}"}, "tool_choice": {"type": "auto"},
-                "tools": [{"type": "web_search_20250305", "name": "web_search"}],
+                "tools": [{"type": "code_execution_20250825", "name": "code_execution"}],
                 "some_new_field": {"a": [1]},
             })),
         ],

@@ -142,3 +142,25 @@ fn equal_constraints_are_compiled_once() {
     assert!(grammars.known(&good).is_none());
     assert_eq!(says(&first, "{}"), Fate::Must);
 }
+
+#[test]
+fn regular_expressions_and_grammars_of_both_notations() {
+    let gbnf = r#"
+        # A list.
+        root ::= my-Item ("," " "? my-Item){0,2} "\n"
+        my-Item ::= "a" | "ab" | [0-9\-]+ | "\"" [^"]* "\""
+    "#;
+    for (form, whole, wrong) in [
+        (TextForm::Regex(r"^\d{2}/(a|ü)$".into()), &["12/a", "00/ü"][..], &["1/a", "12/b"][..]),
+        (TextForm::Grammar(gbnf.into()), &["a\n", "ab, -1,\"é/\"\n"], &["b\n", "a,a,a,a\n"]),
+        (TextForm::Grammar("start: \"x\" /[0-9]/".into()), &["x1"], &["xx"]),
+    ] {
+        let grammar = compiled(Lead::None, Form::Text(form));
+        assert!(whole.iter().all(|text| says(&grammar, text) == Fate::Must), "{whole:?}");
+        assert!(wrong.iter().all(|text| matches!(says(&grammar, text), Fate::Refused(_))));
+    }
+    for rules in ["root ::= \"a", "root ::= [a", "root ::= other", "item ::= \"a\"", "root ::= @"] {
+        let form = Form::Text(TextForm::Grammar(rules.into()));
+        assert!(tiny().compile(&Constraint { lead: Lead::None, form }).is_err(), "{rules}");
+    }
+}
