@@ -3,7 +3,7 @@
 import json
 import operator
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from ssl import SSLContext
 from typing import Any
@@ -118,6 +118,8 @@ class Cluster:
 
         Leaving the `async with` block cancels the rest of the answer.
         """
+        if not isinstance(fields.get("nvext") or {}, Mapping):
+            raise TypeError("nvext must be a dict")
         nvext = dict(fields.get("nvext") or {})
         nvext["extra_fields"] = [*(nvext.get("extra_fields") or []), "route", "timing", "completion_token_ids"]
         if worker is not None:
@@ -158,7 +160,7 @@ class Cluster:
             read_bufsize=BUFFER_BYTES,
         )
         url = self._urls[path]
-        body = {**fields, "prompt": prompt if isinstance(prompt, str) else list(map(operator.index, prompt))}
+        body = {**fields, "prompt": _prompt(prompt)}
         try:
             # A redirect would take the API key to another server.
             response = await self._session.post(url + path, json=body, headers=self._headers[path], allow_redirects=False)
@@ -180,6 +182,15 @@ def _base(name: str, url: str) -> str:
     if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc or parts.query:
         raise ValueError(f"{name} must look like http://127.0.0.1:8000, without a password or a query")
     return url.rstrip("/").removesuffix("/v1")
+
+
+def _prompt(prompt: Prompt) -> str | list[int]:
+    if isinstance(prompt, str):
+        return prompt
+    with suppress(TypeError):
+        if not isinstance(prompt, bytes | bytearray):
+            return list(map(operator.index, prompt))
+    raise TypeError("prompt must be a str or a list of token ids")
 
 
 def _key(name: str, key: str) -> str:

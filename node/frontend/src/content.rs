@@ -7,6 +7,8 @@ use crate::error::ApiError;
 use crate::json::Lenient;
 use crate::limits::BLOCKS_MAX;
 use crate::nvext::outcome::{Outcome, Verdict};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use protocol::time::Span;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
@@ -36,6 +38,10 @@ pub(crate) struct Block {
     pub(crate) content: Option<Content>,
     /// An object in a document, a string in a search result.
     source: Option<Box<Value>>,
+    /// In Chat Completions, `file` holds the two fields below.
+    file: Option<Box<Value>>,
+    filename: Lenient<String>,
+    file_data: Lenient<String>,
     title: Lenient<String>,
     context: Lenient<String>,
     pub(crate) tool: Option<Box<Value>>,
@@ -213,12 +219,23 @@ impl Block {
             }
             "refusal" => self.refusal.take().ok_or_else(|| missing("refusal"))?,
             "document" | "search_result" => return self.take_document(at, ignored),
+            "file" | "input_file" => return Ok(self.take_text_file()),
             "compaction" => {
                 self.take_document(at, ignored)?.map(|text| text + "\n\n").unwrap_or_default()
             }
             kind if SILENT.contains(&kind) || kind.ends_with("_tool_result") => String::new(),
             _ => return Ok(None),
         }))
+    }
+
+    /// The content of a file that is sent as a `data:text/…` URL, under its name.
+    fn take_text_file(&mut self) -> Option<String> {
+        let file = *self.file.take().unwrap_or_default();
+        let url = self.file_data.0.as_deref().or(file["file_data"].as_str())?;
+        let (_, data) = url.strip_prefix("data:text/")?.split_once(";base64,")?;
+        let text = String::from_utf8(STANDARD.decode(data).ok()?).ok()?;
+        let name = self.filename.0.as_deref().or(file["filename"].as_str()).unwrap_or("file");
+        Some(format!("{name}\n{text}\n\n"))
     }
 
     /// The text of a document, under its title, source and context if it has any.

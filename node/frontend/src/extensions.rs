@@ -36,6 +36,8 @@ const SAMPLERS: [&str; 18] = [
 pub(crate) struct Extensions {
     /// Further tokens that end the answer.
     pub(crate) stop_tokens: Vec<Token>,
+    /// The logit bias comes from `allowed_token_ids`.
+    pub(crate) allows_tokens: bool,
     /// Whether the tokenizer adds its own tokens to the prompt, if the client has said so.
     pub(crate) add_special: Option<bool>,
     /// The prompt is cut to so many tokens, or with 0 to what fits.
@@ -123,6 +125,11 @@ pub(crate) fn apply(ask: &mut Ask, rest: Rest, choices: bool) -> Result<(), ApiE
         ask.ignored.push(Outcome::new("min_tokens", Verdict::Clipped(why)));
         *least = most;
     }
+    ask.extensions.text.min_tokens = *least;
+    if ask.continues.is_some() && rest.get("add_generation_prompt") == Some(&Value::Bool(true)) {
+        let why = "the last message is continued instead";
+        ask.ignored.push(Outcome::rejected("add_generation_prompt", why));
+    }
     Ok(())
 }
 
@@ -159,6 +166,7 @@ fn field(ask: &mut Ask, name: &str, value: &Value) -> Result<(), Skipped> {
         "allowed_token_ids" => {
             let allowed: std::collections::BTreeSet<u32> = list(value)?.into_iter().collect();
             controls.logit_bias = allowed.into_iter().map(|id| (Token(id), ALLOWED_BIAS)).collect();
+            more.allows_tokens = true;
         }
         "stop" => ask.stop = ask::stop_strings(name, list(value)?)?,
         "stop_token_ids" => more.stop_tokens = list(value)?.into_iter().map(Token).collect(),
@@ -182,8 +190,14 @@ fn field(ask: &mut Ask, name: &str, value: &Value) -> Result<(), Skipped> {
             ask.template.thinking = Some(typed_switch.map_or_else(|| typed(value), Ok)?);
         }
         "add_special_tokens" => more.add_special = Some(typed(value)?),
+        "truncate_prompt_tokens" if value == 0 => {
+            return Err(Skipped::Because("it must be above 0, or -1 for what fits".into()));
+        }
         "truncate_prompt_tokens" => more.keep_tokens = Some(limit()?.unwrap_or(0)),
-        "truncation_side" => more.keeps_start = value == "right",
+        "truncation_side" if value == "left" || value == "right" => {
+            more.keeps_start = value == "right";
+        }
+        "truncation_side" => return Err(Skipped::Because("it must be left or right".into())),
         "add_generation_prompt" if is_chat => ask.history_only = !typed::<bool>(value)?,
         "continue_final_message" if is_chat => {
             let last = prefill::at(&ask.messages, ask.messages.len() - 1);

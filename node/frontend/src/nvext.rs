@@ -158,16 +158,18 @@ const EXTRA_KEYS: [&str; 8] = [
     "stop_reason",
 ];
 
-/// Refuses `key` unless it is known, naming the known key it is most like.
+/// Refuses `key` unless it is known, with a known key that is much like it.
 fn check_key(at: &str, key: &str, known: &[&str]) -> Result<(), ApiError> {
     if known.contains(&key) {
         return Ok(());
     }
-    let nearest = known
-        .iter()
-        .max_by(|a, b| strsim::jaro_winkler(a, key).total_cmp(&strsim::jaro_winkler(b, key)));
-    let nearest = nearest.copied().unwrap_or_default();
-    Err(ApiError::field(at, format_args!("unknown field `{key}`; did you mean `{nearest}`?")))
+    let alike = known.iter().map(|it| (strsim::jaro_winkler(it, key), it));
+    let advice = match alike.max_by(|a, b| a.0.total_cmp(&b.0)) {
+        Some((0.85.., nearest)) => format!("did you mean `{nearest}`?"),
+        _ if at == "nvext" => "fields for sampling and lengths belong at the top level".into(),
+        _ => format!("the known ones are {}", known.join(", ")),
+    };
+    Err(ApiError::field(at, format_args!("unknown field `{key}`; {advice}")))
 }
 
 /// Refuses all but objects: a list would be taken for the fields in order.

@@ -15,7 +15,7 @@ use crate::cluster::ServedModel;
 use crate::constraint;
 use crate::error::ApiError;
 use crate::markup::{Opening, scan};
-use crate::nvext::outcome::Outcome;
+use crate::nvext::outcome::{Outcome, Verdict};
 use crate::prefill;
 use crate::stream::Shape;
 use crate::tools::Tools;
@@ -225,6 +225,9 @@ pub(crate) fn prepare(
         with_tools
             .map(|field| Outcome::rejected(field, "with tools, reasoning is always separate")),
     );
+    let mut controls = ask.controls.clone();
+    let is_known = |token: &Token| (token.0 as usize) < served.model.tokenizer().vocab_size();
+    controls.logit_bias.retain(|(token, _)| is_known(token));
     if served.model.is_stand_in() {
         let by_tokens = [
             ("stop_token_ids", !more.stop_tokens.is_empty()),
@@ -236,16 +239,18 @@ pub(crate) fn prepare(
                 Outcome::rejected(field, "this model's server renders messages itself")
             }),
         );
+    } else {
+        let lost_bias = controls.logit_bias.len() < ask.controls.logit_bias.len();
+        let lost = [
+            ("stop_token_ids", !more.stop_tokens.iter().all(is_known)),
+            (if more.allows_tokens { "allowed_token_ids" } else { "logit_bias" }, lost_bias),
+        ];
+        let why = || Verdict::Clipped("ids beyond the model's vocabulary were left out".into());
+        outcomes.extend(lost.iter().filter(|it| it.1).map(|it| Outcome::new(it.0, why())));
     }
-    let mut controls = ask.controls.clone();
-    let vocabulary = served.model.tokenizer().vocab_size();
-    controls.logit_bias.retain(|(token, _)| (token.0 as usize) < vocabulary);
     controls.options.min_tokens = controls.options.min_tokens.min(limit);
     let ends = served.model.stop_tokens().iter().filter(|_| !controls.options.ignore_eos);
-    let further = more
-        .stop_tokens
-        .iter()
-        .filter(|it| (it.0 as usize) < vocabulary && !served.model.is_stand_in());
+    let further = more.stop_tokens.iter().filter(|it| is_known(it) && !served.model.is_stand_in());
     let stop_tokens = ends.chain(further).copied().collect();
     let prompt = Prompt {
         id: who.id,

@@ -11,7 +11,7 @@ mod tools;
 
 use crate::keeper::Standing;
 use crate::seal::Seal;
-use crate::stream::{Ending, Reason, Usage};
+use crate::stream::{Ending, Usage};
 use crate::weight::weight;
 use record::{Draft, Record};
 use serde_json::{Map, Value, json};
@@ -73,7 +73,7 @@ impl Frame {
 
     /// Whether an answer ended before the model had ended it. A part of a summary is better than none.
     fn is_cut(&self, ending: &Ending) -> bool {
-        matches!(ending.reason, Reason::Length | Reason::ContextFull) && self.echo.summary.is_none()
+        ending.reason.is_limit() && self.echo.summary.is_none()
     }
 
     /// The response object.
@@ -126,6 +126,9 @@ impl Frame {
         };
         if let Some(nvext) = nvext {
             object["nvext"] = nvext;
+        }
+        if self.echo.summary.is_some() && ending.reason.is_limit() {
+            compaction::list_as_cut(&mut object["nvext"]["hints"]);
         }
         mark(&mut object, standing);
         object

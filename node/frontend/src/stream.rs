@@ -6,7 +6,7 @@
 use crate::format::Format;
 use crate::logprobs::{Aligner, Scored};
 use crate::markup::{Markup, Opening};
-use crate::stop::{Patterns, StopScanner};
+use crate::stop::{Patterns, Scanned, StopScanner};
 use crate::tools::Tools;
 use model::{DecodeStream, Tokenizer};
 use protocol::hash::Token;
@@ -58,6 +58,13 @@ pub(crate) enum Reason {
     ContextFull,
 }
 
+impl Reason {
+    /// Whether the model had more to say.
+    pub(crate) fn is_limit(&self) -> bool {
+        matches!(self, Self::Length | Self::ContextFull)
+    }
+}
+
 /// Tokens of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Usage {
@@ -103,6 +110,8 @@ pub(crate) struct Shape {
 pub(crate) struct TextOptions {
     /// The answer ends where its text matches one of these.
     pub(crate) stop_patterns: Option<Patterns>,
+    /// Stop strings and patterns do not count within so many tokens.
+    pub(crate) min_tokens: u32,
     /// The stop string stays in the text.
     pub(crate) keeps_stop: bool,
     /// Control tokens are spelt out.
@@ -228,7 +237,10 @@ impl Translator {
 
     /// Takes text; an answer ends early at a stop string, or after the one call that is wanted.
     fn text(&mut self, text: &str, out: &mut Vec<Piece>) -> Option<Step> {
-        let mut scanned = self.stop.push(text);
+        let mut scanned = match self.usage().output > self.shape.text.min_tokens {
+            true => self.stop.push(text),
+            false => Scanned { text: text.into(), stop: None },
+        };
         scanned.text.extend(
             scanned.stop.as_deref().filter(|_| self.shape.text.keeps_stop && self.stop.has_cut()),
         );

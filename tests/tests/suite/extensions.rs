@@ -34,8 +34,8 @@ pub(crate) async fn lengths_and_forms_act(cluster: &Cluster) {
         json!({"choice": ["Rome!", "Oslo!"]}),
         json!({"grammar": "root ::= city \"!\"\ncity ::= \"Rome\" | \"Oslo\""}),
     ] {
-        // Without the bias, the tiny model would open its reasoning and never close it.
-        let more = json!({"structured_outputs": form, "logit_bias": {"1020": -100}});
+        // The bias bans `<think>` and `<`: the tiny model would open its reasoning and never close it.
+        let more = json!({"structured_outputs": form, "logit_bias": {"1020": -100, "30": -100}});
         let answer = ask(cluster, more).await;
         let said = answer["choices"][0]["message"]["content"].as_str().unwrap();
         assert!(["Rome!", "Oslo!"].contains(&said), "{form}: {answer}");

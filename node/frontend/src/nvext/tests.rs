@@ -14,6 +14,8 @@ fn unknown_keys_name_the_nearest() {
         (json!({"agent_hints": {"priorty": 1}}), "did you mean `priority`?"),
         (json!({"extra_fields": ["timings"]}), "did you mean `timing`?"),
         (json!({"retention": [{"start": 0, "duration": 5}]}), "did you mean `duration_ms`?"),
+        (json!({"ignore_eos": true}), "belong at the top level"),
+        (json!({"agent_hints": {"zz": 1}}), "the known ones are priority, osl"),
     ];
     for (value, expected) in cases {
         let message = read(value).unwrap_err().message;

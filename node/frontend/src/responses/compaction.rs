@@ -1,6 +1,7 @@
 //! Compaction: the model summarises the conversation, and the client keeps the summary sealed.
 
 use crate::ask::{self, Ask, ToolChoice};
+use crate::nvext::outcome::{Outcome, Verdict};
 use serde_json::{Value, json};
 
 const INSTRUCTION: &str = "The conversation so far will now be replaced by your summary of it. Write \
@@ -18,6 +19,14 @@ pub(super) fn ask_for_summary(ask: &mut Ask) {
         ask.tool_choice = ToolChoice::Auto;
     }
     (ask.allowed, ask.format, ask.truncates) = (Some(Vec::new()), None, true);
+}
+
+/// Adds to a response's `hints` that its summary lacks the end.
+pub(super) fn list_as_cut(hints: &mut Value) {
+    let why = "the summary was cut at the token limit; raise max_output_tokens, or compact earlier";
+    let mut all = hints.as_array().cloned().unwrap_or_default();
+    all.push(Outcome::new("compaction", Verdict::Clipped(why.into())).to_json());
+    *hints = all.into();
 }
 
 /// The last user messages of an input, which `/v1/responses/compact` returns before the summary.

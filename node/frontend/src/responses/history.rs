@@ -119,7 +119,8 @@ impl<'a> History<'a> {
     fn summary(&mut self, item: &Value, replaces: bool, at: &str) {
         let Some(summary) = item["encrypted_content"].as_str().and_then(|it| self.seal.open(it))
         else {
-            let why = "another tenant, cluster or provider has sealed it, so a note replaces it";
+            let why = "it is damaged, or another tenant, cluster or provider has sealed it, so a note \
+                       replaces it";
             self.ignored.push(Outcome::rejected(at, why));
             return self.say(
                 "system",
@@ -142,7 +143,12 @@ impl<'a> History<'a> {
         // A search that the provider's servers ran is not shown as a call.
         let search = || item["call_id"].as_str().filter(|_| item["execution"] != "server");
         let was_asked = std::mem::replace(&mut self.compacts, item["type"] == "compaction_trigger");
-        let notice = match item["type"].as_str().unwrap_or_default() {
+        let kind = item["type"].as_str().unwrap_or_default();
+        let is_summary = matches!(kind, "compaction" | "compaction_summary" | "context_compaction");
+        if was_asked && !is_summary {
+            self.ignored.push(Outcome::rejected("compaction_trigger", "it must be the last item"));
+        }
+        let notice = match kind {
             "tool_search_call" if search().is_some() => {
                 return self.call(search(), self.tools.search(), item["arguments"].clone(), at);
             }
@@ -175,7 +181,7 @@ impl<'a> History<'a> {
                 time.map(|time| format!("The current time is {time}.")).unwrap_or_default()
             }
             "compaction_trigger" => return Ok(()),
-            "compaction" | "compaction_summary" | "context_compaction" => {
+            _ if is_summary => {
                 self.summary(&item, was_asked, at);
                 return Ok(());
             }

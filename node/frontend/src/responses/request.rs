@@ -54,7 +54,7 @@ struct ResponsesRequest {
     safety_identifier: Option<String>,
     cache_salt: Option<String>,
     nvext: Option<Map<String, Value>>,
-    truncation: Lenient<String>,
+    truncation: Option<Value>,
     #[serde(flatten)]
     rest: Rest,
 }
@@ -88,6 +88,7 @@ pub(crate) fn read(
         limits::at_most("input", "items", items.len(), MESSAGES_MAX)?;
     }
     refuse_unsupported(&request)?;
+    let drops_stream = compact && request.stream == Some(true);
     if compact {
         (request.store, request.stream) = (Some(false), None);
     }
@@ -164,10 +165,18 @@ pub(crate) fn read(
         sampling,
         stream: request.stream.unwrap_or(false),
         nvext,
-        truncates: request.truncation.0.as_deref() == Some("auto"),
+        truncates: request.truncation == Some("auto".into()),
         ..history
     };
     ask.ignored.append(&mut tools.ignored);
+    if drops_stream {
+        let why =
+            "this route does not stream; end the input of /v1/responses with a compaction_trigger";
+        ask.ignored.push(Outcome::rejected("stream", why));
+    }
+    if request.truncation.as_ref().is_some_and(|it| it != "auto" && it != "disabled") {
+        ask.ignored.push(Outcome::rejected("truncation", "it must be auto or disabled"));
+    }
     ask.ignored
         .extend(request.prompt_cache_key.as_ref().map(|_| Outcome::unused("prompt_cache_key")));
     extensions::unread(&mut ask, "reasoning", request.reasoning.as_ref(), &["effort"]);
@@ -333,7 +342,7 @@ fn fields(request: ResponsesRequest) -> Map<String, Value> {
         "tools": repeated(request.tools.unwrap_or_default()),
         "top_logprobs": 0,
         "top_p": request.top_p.unwrap_or(1.0),
-        "truncation": request.truncation.0.filter(|it| it == "auto").unwrap_or("disabled".into()),
+        "truncation": request.truncation.filter(|it| it == "auto").unwrap_or("disabled".into()),
     });
     match fields {
         Value::Object(fields) => fields,

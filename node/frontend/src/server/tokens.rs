@@ -67,6 +67,9 @@ async fn count(
             let (mut ask, _) =
                 endpoint.read(&body, || task.seal(&tenant.id), recalled, volatile)?;
             let (served, key) = task.resolve(&mut ask, &tenant)?;
+            if ask.truncates {
+                prompt::truncate::history(&mut ask, &served, &key, &task.cache, client);
+            }
             let tokens = prompt::tokens(&ask, &served, &key, &task.cache, client)?;
             Ok(tokens.len().div_ceil(served.scale() as usize))
         })

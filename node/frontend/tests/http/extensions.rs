@@ -98,6 +98,31 @@ async fn a_value_of_the_wrong_type_is_listed_because_earlier_releases_ignored_it
 }
 
 #[tokio::test]
+async fn a_value_that_cannot_act_is_listed() {
+    let begun = json!([{"role": "user", "content": "hi"}, {"role": "assistant", "content": "So"}]);
+    let continued = json!({"messages": begun, "continue_final_message": true});
+    for (field, value, mut fields, expected) in [
+        ("truncation_side", json!("up"), json!({}), "rejected"),
+        ("truncate_prompt_tokens", json!(0), json!({}), "rejected"),
+        ("add_generation_prompt", json!(true), continued, "rejected"),
+        ("stop_token_ids", json!([7, 999_999]), json!({}), "clipped"),
+        ("allowed_token_ids", json!([7, 999_999]), json!({}), "clipped"),
+        ("logit_bias", json!({"999999": 5}), json!({}), "clipped"),
+    ] {
+        fields[field] = value;
+        assert_eq!(outcome(&with_headers(fields, &[]).await.0, field), expected, "{field}");
+    }
+}
+
+#[tokio::test]
+async fn a_stop_string_does_not_count_within_the_minimum() {
+    let node = Node::saying("one; two; three; four");
+    let min_tokens = node.fake.model.tokenizer().encode("one; two", false).len();
+    let body = hello(CHAT, json!({"stop": ";", "min_tokens": min_tokens}));
+    assert_eq!(node.post(CHAT, &body).await.json()["choices"][0]["message"]["content"], "one; two");
+}
+
+#[tokio::test]
 async fn stops_of_every_kind_end_the_text() {
     let many: Vec<String> = (0..64).map(|n| format!("stop {n};")).chain(["two".into()]).collect();
     for (fields, text) in [

@@ -93,6 +93,31 @@ async fn a_summary_from_either_kind_of_compaction_stands_in_later_prompts_of_any
 }
 
 #[tokio::test]
+async fn a_text_file_is_read() {
+    let file = json!({"filename": "notes.md", "file_data": "data:text/markdown;base64,Zml4IGl0"});
+    let flat =
+        json!({"type": "input_file", "filename": "notes.md", "file_data": file["file_data"]});
+    for (path, part) in [(CHAT, json!({"type": "file", "file": file})), (RESPONSES, flat)] {
+        let body = history(path, json!([{"role": "user", "content": [part]}]));
+        assert!(Node::saying("ok").text(path, &body).await.contains("notes.md\nfix it"), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn what_a_compaction_or_truncation_cannot_do_is_listed() {
+    let early = json!([user("hi"), {"type": "compaction_trigger"}, user("go on")]);
+    for (path, body, hint) in [
+        (COMPACT, json!({"input": "hi", "max_output_tokens": 1}), "compaction"),
+        (COMPACT, json!({"input": "hi", "stream": true}), "stream"),
+        (RESPONSES, json!({"input": early}), "compaction_trigger"),
+        (RESPONSES, json!({"input": "hi", "truncation": "zz"}), "truncation"),
+    ] {
+        let reply = Node::saying("the parser is half fixed").post(path, &body).await;
+        assert_eq!(reply.json()["nvext"]["hints"][0]["hint"], hint, "{}", reply.text);
+    }
+}
+
+#[tokio::test]
 async fn a_summary_that_someone_else_has_sealed_becomes_a_note() {
     let items = json!([{"type": "compaction", "encrypted_content": "gAAAAABo"}, user("go on")]);
     let (reply, _) = Node::saying("ok").serve(RESPONSES, &json!({"input": items})).await;
@@ -119,6 +144,10 @@ async fn a_history_beyond_the_context_loses_its_oldest_turns_in_large_steps() {
                 .all(|it| text.contains(it))
         );
         assert_eq!(prompt.limits.max_tokens, 100);
+        let mut cut = body.clone();
+        cut["truncation"] = "auto".into();
+        let counted = node.post("/v1/responses/input_tokens", &cut).await.json();
+        assert_eq!(counted["input_tokens"], prompt.tokens.len());
         cuts += usize::from(!prompt.tokens.starts_with(&last));
         last = prompt.tokens.to_vec();
         if turn == 119 {
