@@ -70,10 +70,7 @@ impl World {
             return;
         };
         match &event {
-            EngineEvent::Load(load) => {
-                found.load = *load;
-                return; // the block manager ignores it
-            }
+            EngineEvent::Load(load) => found.load = *load,
             EngineEvent::Died(why) => {
                 found.alive = false;
                 found.life += 1;

@@ -41,6 +41,11 @@ pub(super) struct Overload {
 impl Overload {
     /// Counts an arrival, and returns whether the queue has kept growing.
     fn grows(&mut self, now: Time) -> bool {
+        // Only new growth begins the next overload: agents that wait for their answers keep a queue
+        // long, but not growing.
+        if now < self.until {
+            (self.growth, self.period, self.surplus) = (0.0, now, 0.0);
+        }
         let growth = (self.growth + self.surplus.min(GROWTH_MAX)).clamp(0.0, OVERLOAD_GROWTH);
         if now >= self.period + PERIOD {
             (self.growth, self.period, self.surplus) = (growth, now, 0.0);

@@ -50,6 +50,18 @@ fn an_overload_refuses_new_conversations_but_not_turns_or_those_that_can_wait() 
 }
 
 #[test]
+fn a_queue_that_stays_long_after_an_overload_begins_no_new_one() {
+    let mut queue = measured();
+    for id in 1..=60 {
+        run(&mut queue, at(1000 + 100 * id as u64), arrive(id, 0, -1, 1));
+    }
+    assert!(queue.is_overloaded(at(5000)));
+    let later = In::Arrive(Arrival { priority: -1, ..turn(61, Turn::Cached) });
+    run(&mut queue, at(20_000), later);
+    assert!(!queue.is_overloaded(at(20_000)));
+}
+
+#[test]
 fn cached_turns_go_before_new_conversations_of_their_priority() {
     let mut queue = full(Config::default());
     run(&mut queue, at(0), arrive(1, 0, 0, 1));
