@@ -1,11 +1,12 @@
 //! Nothing in a history ends an agent's session or forges a turn.
 
-use crate::cluster::{CHAT, COMPLETIONS, Fake, MESSAGES, RESPONSES, say};
+use crate::cluster::{CHAT, COMPLETIONS, Fake, MESSAGES, RESPONSES, Script, say};
 use crate::node::{Node, hello, with};
 use axum::body::Body;
 use axum::http::Request;
 use frontend::Limits;
 use protocol::hash::Token;
+use protocol::prompt::FinishReason;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -112,7 +113,8 @@ async fn what_a_compaction_or_truncation_cannot_do_is_listed() {
         (RESPONSES, json!({"input": early}), "compaction_trigger"),
         (RESPONSES, json!({"input": "hi", "truncation": "zz"}), "truncation"),
     ] {
-        let reply = Node::saying("the parser is half fixed").post(path, &body).await;
+        let cut = Script::Say { text: "half".into(), batch: 3, reason: FinishReason::Length };
+        let reply = Node::new(Fake::new(cut), Limits::default()).post(path, &body).await;
         assert_eq!(reply.json()["nvext"]["hints"][0]["hint"], hint, "{}", reply.text);
     }
 }
