@@ -11,6 +11,7 @@ pub mod gossip;
 pub mod handshake;
 pub mod join;
 pub(crate) mod packed;
+pub mod relay;
 pub mod serve;
 pub mod state;
 mod v5;

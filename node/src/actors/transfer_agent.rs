@@ -62,7 +62,7 @@ impl State {
 
     /// Keeps the connections in step with a member's state.
     fn follow(&self, member: NodeId, state: MemberState, restarted: bool) {
-        let Peers { members, transfer } = self.peers.clone();
+        let transfer = &self.peers.transfer;
         if restarted {
             // Connections to its earlier process are dead, and that one's failures say nothing of this one.
             transfer.disconnect(&member);
@@ -70,24 +70,33 @@ impl State {
         }
         match state {
             // Connects ahead of need, so that the round trip is known before the first fetch is priced.
-            MemberState::Alive => drop(tokio::spawn(async move {
-                if let Err(error) = transfer.warm(member, &members.roster.addresses(&member)).await
-                {
-                    tracing::debug!(peer = %member.short(), %error, "no connection to the peer yet");
-                }
-            })),
+            MemberState::Alive => self.dial(member),
             MemberState::Dead | MemberState::Left => transfer.disconnect(&member),
             MemberState::Suspect | MemberState::Draining => {}
         }
     }
 
+    fn dial(&self, member: NodeId) {
+        let Peers { members, transfer } = self.peers.clone();
+        tokio::spawn(async move {
+            if let Err(error) = transfer.warm(member, &members.roster.addresses(&member)).await {
+                tracing::debug!(peer = %member.short(), %error, "no connection to the peer yet");
+            }
+        });
+    }
+
+    /// A peer without a path is dialled in the background, so that no request has to find out.
     fn report_paths(&self) {
-        for path in self.peers.transfer.paths() {
+        let Peers { members, transfer } = &self.peers;
+        for path in transfer.paths() {
+            if path.no_path && members.is_alive(&path.node) && transfer.is_due(&path.node) {
+                self.dial(path.node);
+            }
             self.services.requests.dispatcher.send(Input::Router(router::In::Path {
                 node: path.node,
                 rtt_ms: path.rtt_ms.unwrap_or(0.0) as f32,
                 bytes_s: path.bandwidth_bytes_s.unwrap_or(0.0),
-                reachable: path.quarantined_ms.is_none_or(|left| left == 0),
+                reachable: !path.no_path && path.quarantined_ms.is_none_or(|left| left == 0),
             }));
         }
     }

@@ -361,14 +361,15 @@ fn disk_state(registry: &mut Registry, status: &NvmeStatus) {
 }
 
 fn paths(registry: &mut Registry, paths: &[PathStats]) {
-    let over = |via: Via| paths.iter().filter(|path| path.via == Some(via)).count() as u64;
+    let over =
+        |name| paths.iter().filter(|path| path.via.map(Via::name) == Some(name)).count() as u64;
     let count = |of: fn(&PathStats) -> u64| paths.iter().map(of).sum::<u64>();
-    let values = [Via::Quic, Via::TlsTcp].map(|via| (via.name(), over(via)));
+    let values = Via::NAMES.map(|name| (name, over(name)));
     labelled(registry, "paths", "Peers by the transport last used to reach them", "via", values);
     let used: Vec<_> =
         paths.iter().filter_map(super::status::block_path).map(|it| it.via).collect();
     let names = [Carrier::Encrypted, Carrier::Plain, Carrier::Rdma].map(Carrier::name).into_iter();
-    let names = names.chain([Via::Quic, Via::TlsTcp].map(Via::name));
+    let names = names.chain(Via::NAMES);
     let values = names.map(|name| (name, used.iter().filter(|it| *it == name).count() as u64));
     labelled(registry, "bulk_paths", "Peers by what carried their last large fetch", "via", values);
     let held = paths.iter().filter(|path| path.quarantined_ms.is_some()).count() as u64;

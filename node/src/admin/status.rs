@@ -74,6 +74,8 @@ fn path(path: &PathStats) -> types::Path {
     types::Path {
         blocks: block_path(path),
         via: path.via.map(|via| via.name().into()),
+        relay: path.via.and_then(Via::relay).map(|relay| relay.to_string()),
+        no_path: path.no_path,
         rtt_ms: path.rtt_ms,
         bandwidth_mb_s: path.bandwidth_bytes_s.map(|rate| rate / 1e6),
         failures: path.failures,

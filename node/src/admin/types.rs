@@ -81,8 +81,12 @@ responses! {
 
     /// How a member is reached from here.
     struct Path {
-        /// `quic`, or `tls-tcp` where UDP does not get through.
+        /// `quic`, `tls-tcp` where UDP does not get through, or `relay` if it cannot be dialled.
         via: Option<String>,
+        /// The member that relays; this node itself if it has that one's uplink.
+        relay: Option<String>,
+        /// The last attempt to connect has failed, so it gets no requests.
+        no_path: bool,
         rtt_ms: Option<f64>,
         bandwidth_mb_s: Option<f64>,
         failures: u64,

@@ -22,6 +22,23 @@ fn block_paths(status: &Status) -> Vec<String> {
         .collect()
 }
 
+/// One line for each member that is alive but cannot be dialled.
+fn indirect_paths(status: &Status) -> impl Iterator<Item = String> {
+    status.nodes.iter().filter(|node| node.state == "alive").filter_map(|node| {
+        let path = node.path.as_ref()?;
+        let way = match (&path.relay, path.no_path) {
+            (_, true) => "none, so it gets no requests from here".to_owned(),
+            (Some(relay), _) if *relay == status.id => "its uplink".into(),
+            (relay, _) => format!("through {:.8}", relay.as_ref()?),
+        };
+        let rtt =
+            path.rtt_ms.filter(|_| !path.no_path).map(|ms| format!(", round trip {ms:.0} ms"));
+        let rate = path.bandwidth_mb_s.map(|rate| format!(", {rate:.1} MB/s"));
+        let measured: String = rtt.into_iter().chain(rate).collect();
+        Some(format!("path to {:.8}: {way}{measured}", node.id))
+    })
+}
+
 /// The cluster's nodes, wire versions and warnings.
 fn overview(status: &Status) -> Vec<String> {
     let row = |node: &Member| {
@@ -52,6 +69,7 @@ fn overview(status: &Status) -> Vec<String> {
     if let Some(Wire { version, min, level }) = status.wire {
         lines.push(format!("wire: version {version} (oldest spoken: {min}), site level {level}"));
     }
+    lines.extend(indirect_paths(status));
     lines.extend(block_paths(status));
     for engine in &status.engines {
         let (name, deaths) = (&engine.name, engine.deaths);

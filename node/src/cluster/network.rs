@@ -1,29 +1,31 @@
 //! libp2p at the network: encrypted, authenticated, ordered direct streams between members, and the
 //! site's lossy topic. It decides nothing: the gossip machine says what to send and whom to admit.
 //!
-//! Transport: TCP under the swarm key (pnet), Noise, Yamux; behind it a list of allowed PeerIds.
+//! Transport: TCP or a pipe under the swarm key (pnet), Noise, Yamux; behind it a list of allowed PeerIds.
 //! Direct frames go as exchanges, one in flight per peer, so that they arrive in
 //! order and a slow peer holds back its own queue only.
 
 use common::CliError;
 use futures::StreamExt;
 use libp2p::gossipsub::{self, IdentTopic, MessageAuthenticity};
-use libp2p::multiaddr::Protocol;
-use libp2p::swarm::{ConnectionId, NetworkBehaviour, SwarmEvent, dial_opts::DialOpts};
+use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
+use libp2p::swarm::{ConnectionId, NetworkBehaviour, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, Swarm, Transport, allow_block_list, connection_limits, identity};
 use protocol::event::Contact;
 use protocol::id::NodeId;
 use protocol::sign::Keypair;
 use protocol::wire::gossip::{Direct, Published};
+use sockets::{Sockets, multiaddr, pipe_address};
 use std::collections::{BTreeMap, VecDeque};
-use std::error::Error;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use wiring::Connections;
 
 mod direct;
+mod sockets;
 
 /// Orders to the network that may wait; more are dropped and repaired by gossip.
 pub(crate) const COMMANDS_MAX: usize = 4096;
@@ -130,10 +132,6 @@ fn node_id(peer: &PeerId) -> Option<NodeId> {
     peer.to_bytes().strip_prefix(&PEER_ID)?.try_into().ok().map(NodeId)
 }
 
-fn multiaddr(addr: SocketAddr) -> Multiaddr {
-    Multiaddr::from(addr.ip()).with(Protocol::Tcp(addr.port()))
-}
-
 /// Messages carry no author of libp2p's: what they say is signed by whom it concerns, and a topic
 /// that knows authors never passes a message on to its author's id, so that two processes with one
 /// identity would not hear of each other. Equal messages are one message.
@@ -162,15 +160,18 @@ fn behaviour() -> Result<Behaviour, CliError> {
 }
 
 /// Gives the swarm key for each new connection. Those that are open outlast a rotation.
-pub(crate) type SwarmKey = std::sync::Arc<dyn Fn() -> [u8; 32] + Send + Sync>;
+pub(crate) type SwarmKey = Arc<dyn Fn() -> [u8; 32] + Send + Sync>;
 
-fn build(seed: &Keypair, swarm_key: SwarmKey) -> Result<Swarm<Behaviour>, CliError> {
+fn build(
+    seed: &Keypair,
+    swarm_key: SwarmKey,
+    sockets: Sockets,
+) -> Result<Swarm<Behaviour>, CliError> {
     use libp2p::core::upgrade::Version;
     let key = identity::Keypair::ed25519_from_bytes(seed.seed()).map_err(CliError::bug)?;
     let psk = move || libp2p::pnet::PreSharedKey::new(swarm_key());
     let noise = libp2p::noise::Config::new(&key).map_err(CliError::bug)?;
-    let tcp = libp2p::tcp::Config::default().nodelay(true);
-    let transport = libp2p::tcp::tokio::Transport::new(tcp)
+    let transport = sockets
         .and_then(move |socket, _| libp2p::pnet::PnetConfig::new(psk()).handshake(socket))
         .upgrade(Version::V1)
         .authenticate(noise)
@@ -188,20 +189,16 @@ pub(crate) fn start(
     keypair: &Keypair,
     swarm_key: SwarmKey,
     listen: SocketAddr,
+    transfer: Arc<transfer::Transfer>,
     site: &str,
     commands: mpsc::Receiver<Command>,
     events: mpsc::Sender<Event>,
 ) -> Result<impl Future<Output = ()> + use<>, CliError> {
-    let mut swarm = build(keypair, swarm_key)?;
+    let sockets = Sockets::bind(listen, transfer)
+        .map_err(|cause| crate::bind::fault(crate::bind::Listener::ClusterTcp, listen, &cause))?;
+    let mut swarm = build(keypair, swarm_key, sockets)?;
     let topic = IdentTopic::new(format!("dynamo-node/1/{site}"));
     swarm.behaviour_mut().topic.subscribe(&topic).map_err(CliError::bug)?;
-    swarm.listen_on(multiaddr(listen)).map_err(|error| {
-        // libp2p hides the kind of error, so ask the system again.
-        let cause = std::net::TcpListener::bind(listen)
-            .err()
-            .unwrap_or_else(|| std::io::Error::other(error.source().unwrap_or(&error).to_string()));
-        crate::bind::fault(crate::bind::Listener::ClusterTcp, listen, &cause)
-    })?;
     let network = Network {
         swarm,
         topic,
@@ -361,15 +358,20 @@ impl Network {
             if peer.connections.count() > 0 || peer.addresses.is_empty() || waits {
                 continue;
             }
+            let is_first = peer.pause.is_zero();
             peer.pause = (peer.pause * 2).clamp(REDIAL_EVERY, REDIAL_MAX);
             peer.next_dial = Some(now + peer.pause);
-            due.push((*node, peer.addresses.clone()));
+            let Some(id) = peer_id(node) else { continue };
+            due.push(DialOpts::peer_id(id).addresses(peer.addresses.clone()).build());
+            // A dial of its own, because a private address may lead to another node, which ends the whole dial.
+            if !is_first {
+                let options = DialOpts::peer_id(id).condition(PeerCondition::Disconnected);
+                due.push(options.addresses(vec![pipe_address()]).build());
+            }
         }
-        for (node, addresses) in due {
-            let Some(id) = peer_id(&node) else { continue };
-            let options = DialOpts::peer_id(id).addresses(addresses).build();
+        for options in due {
             if let Err(error) = self.swarm.dial(options) {
-                tracing::trace!(peer = %node.short(), %error, "could not dial a peer");
+                tracing::trace!(%error, "could not dial a peer");
             }
         }
     }
@@ -408,14 +410,6 @@ impl Network {
                 .into_iter()
                 .collect(),
             SwarmEvent::Behaviour(BehaviourEvent::Direct(event)) => self.exchange(event),
-            SwarmEvent::NewListenAddr { address, .. } => {
-                tracing::debug!(%address, "listening for cluster connections (TCP)");
-                Vec::new()
-            }
-            SwarmEvent::ListenerError { error, .. } => {
-                tracing::warn!(%error, "the cluster listener (TCP) reported an error");
-                Vec::new()
-            }
             _ => Vec::new(),
         }
     }

@@ -131,12 +131,16 @@ impl Search {
     /// Gossip can work while the ports for requests and blocks are closed.
     async fn check_transfer(&self, id: NodeId, addresses: &[SocketAddr]) -> Option<String> {
         let transfer = &self.transfer;
-        let reached = transfer.paths().iter().any(|path| path.node == id && path.via.is_some());
+        let reached = transfer
+            .paths()
+            .iter()
+            .any(|path| path.node == id && path.via.is_some() && !path.no_path);
         let address = addresses.first().filter(|_| !reached && self.members.is_alive(&id))?;
         let error = transfer.warm(id, addresses).await.err()?;
         let (id, ports) = (id.short(), transfer_ports(*address));
         Some(format!(
-            "member {id} at {address} is alive, but requests and blocks cannot reach it on {ports}: {error}"
+            "member {id} at {address} is alive, but requests and blocks cannot reach it on {ports}: {error}; open \
+             these ports, or if it is behind NAT, give both nodes a member that they can dial (see docs/edge.md)"
         ))
     }
 

@@ -50,11 +50,19 @@ async fn check(members: &Members, transfer: &Transfer, view: &MemberView) -> Che
     };
     let path = transfer.paths().into_iter().find(|path| path.node == view.node);
     let way = path.as_ref().and_then(block_path).unwrap_or_default();
+    let relay = path.as_ref().and_then(|path| path.via?.relay());
+    let rtt = path.as_ref().and_then(|path| path.rtt_ms);
     let ahead = path.and_then(|path| path.bulk?.clock_ahead_ms);
-    let mut found = format!("{:.0} MB/s verified, {}", rate / 1e6, way.via);
+    let via = match relay {
+        None => way.via,
+        Some(relay) if relay == members.id => "its uplink".into(),
+        Some(relay) => format!("through {}", relay.short()),
+    };
+    let mut found = format!("{:.0} MB/s verified, {via}", rate / 1e6);
     found.extend(
         way.address.map(|address| format!(" with {} connections to {address}", way.connections)),
     );
+    found.extend(rtt.map(|ms| format!(", round trip {ms:.1} ms")));
     found.extend(ahead.map(|ms| format!(", clock {ms:+} ms")));
     // What this node lacks has a line of its own.
     let check = match way.why.filter(|why| !why.starts_with("no RDMA here")) {

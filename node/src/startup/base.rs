@@ -70,9 +70,10 @@ impl Base {
         let (heard, received) = mpsc::channel(gossip::MAIL_MAX);
         let (access, listen) = (members.access.subscribe(), config.cluster.listen);
         let swarm_key = Arc::new(move || access.borrow().secrets.swarm_key);
+        let (pipes, site) = (transfer.clone(), &config.node.site);
         jobs.run(
             "network",
-            network::start(&dir.keypair, swarm_key, listen, &config.node.site, orders, heard)?,
+            network::start(&dir.keypair, swarm_key, listen, pipes, site, orders, heard)?,
         );
         let (peers, dispatcher) =
             (Peers { members, transfer }, Arc::new(Dispatcher::new(commands.clone())));

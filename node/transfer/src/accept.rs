@@ -19,6 +19,8 @@ const HANDSHAKES_MAX: usize = 256;
 const HANDSHAKES_TRUSTED: usize = 32;
 /// Streams at once on a connection for blocks or blobs; the credits are far below.
 const BLOCKS_STREAMS: u32 = 64;
+/// … and for pipes, of which an edge node has one to each remote member and one for each request.
+const RELAY_STREAMS: u32 = 1024;
 
 /// Close code: the port goes down.
 pub(crate) const CLOSE_DOWN: VarInt = VarInt::from_u32(0);
@@ -87,7 +89,7 @@ async fn handshake(
             strangers::answer_over_quic(&inner, &connection, alpn, peer).await;
         }
         Alpn::Bulk => connection.close(CLOSE_MALFORMED, b"this protocol needs TCP"),
-        Alpn::Serve | Alpn::Blocks | Alpn::Blobs | Alpn::Kv => {
+        Alpn::Serve | Alpn::Blocks | Alpn::Blobs | Alpn::Kv | Alpn::Relay => {
             member(inner, connection, alpn, peer).await;
         }
     }
@@ -110,11 +112,13 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
         }
     };
     inner.paths.readmit(&peer);
+    let _inbound = inner.paths.inbound(peer);
     let most = match alpn {
         Alpn::Blocks | Alpn::Blobs => BLOCKS_STREAMS,
+        Alpn::Relay => RELAY_STREAMS,
         _ => inner.limits.serve_streams_per_connection,
     };
-    quic::welcome(&connection, most);
+    quic::welcome(&connection, most, alpn);
     // Answers share this task. So the tokens of one engine step wake it once, and leave in one packet.
     let (mut streams, mut answers) = (JoinSet::new(), FuturesUnordered::new());
     let (refusal, refused) = (inner.refusal(peer, version), connection.clone());
@@ -141,6 +145,7 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
                 Alpn::Blocks => blocks::answer(&inner, peer, version, &mut stream).await,
                 Alpn::Kv => crate::calls::answer(&inner, peer, &mut stream).await,
                 Alpn::Blobs => blobs::answer(&inner, peer, &mut stream).await,
+                Alpn::Relay => crate::relay::serve::answer(&inner, peer, &mut stream).await,
                 _ => serve::answer(&inner, peer, version, &mut stream).await,
             }
         };

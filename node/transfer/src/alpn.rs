@@ -13,6 +13,8 @@ pub enum Alpn {
     Blobs,
     /// Orders for the block manager, purges and usage, between members.
     Kv,
+    /// Uplinks and pipes, between members.
+    Relay,
     /// A stranger asks to join.
     Join,
     /// A member that the other does not know, or no longer, shows its certificate.
@@ -21,8 +23,16 @@ pub enum Alpn {
 
 impl Alpn {
     /// All, in the order in which the server prefers them.
-    pub const ALL: [Self; 7] =
-        [Self::Serve, Self::Blocks, Self::Bulk, Self::Blobs, Self::Kv, Self::Join, Self::Rejoin];
+    pub const ALL: [Self; 8] = [
+        Self::Serve,
+        Self::Blocks,
+        Self::Bulk,
+        Self::Blobs,
+        Self::Kv,
+        Self::Relay,
+        Self::Join,
+        Self::Rejoin,
+    ];
 
     /// The name on the wire.
     pub const fn name(self) -> &'static [u8] {
@@ -32,6 +42,7 @@ impl Alpn {
             Self::Bulk => b"dn-bulk/1",
             Self::Blobs => b"dn-blobs/1",
             Self::Kv => b"dn-kv/1",
+            Self::Relay => b"dn-relay/1",
             Self::Join => b"dn-join/1",
             Self::Rejoin => b"dn-rejoin/1",
         }

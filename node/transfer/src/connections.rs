@@ -200,7 +200,7 @@ async fn probe_udp(inner: Arc<Inner>, node: NodeId, alpn: Alpn, addrs: Vec<Socke
     let Ok(mut place) = cell.try_lock() else { return };
     if let Some(connection) = dial::dial_udp(&inner, node, alpn, &addrs).await {
         tracing::info!("{node:?} is reachable over QUIC again");
-        inner.paths.reached(&node, Via::Quic, clock::now());
+        inner.paths.reached(&node, Via::Quic, connection.version, clock::now());
         *place = Some(connection);
     }
 }
@@ -229,7 +229,15 @@ async fn connect_tls(
     addrs: &[SocketAddr],
 ) -> Result<pool::Connection, TransferError> {
     let failures = inner.paths.failures(&node);
-    let dialled = dial::dial_tls(inner, node, alpn, &capped(addrs), &pool.cutter()).await;
+    let dialled = match inner.paths.relay(&node).filter(|_| alpn != Alpn::Relay) {
+        None => dial::dial_tls(inner, node, alpn, &capped(addrs), &pool.cutter()).await,
+        Some(_) => {
+            dial::dial_pipe(inner, node, alpn, &pool.cutter()).await.map(|(connection, via)| {
+                inner.paths.moved(&node, via);
+                connection
+            })
+        }
+    };
     match &dialled {
         Ok(connection) => inner.paths.answered(&node, connection.rtt),
         Err(e) => {
@@ -283,16 +291,18 @@ async fn connect(
     match dial::dial(&inner, node, alpn, &addrs, &pool.cutter()).await {
         Ok(Won::Quic(quic)) => {
             inner.paths.answered(&node, quic.connection.rtt());
-            inner.paths.reached(&node, Via::Quic, clock::now());
+            inner.paths.reached(&node, Via::Quic, quic.version, clock::now());
             *place = Some(quic.clone());
             Ok(Some(quic))
         }
-        Ok(Won::Tls(connection)) => {
-            if inner.udp {
+        Ok(Won::Tls((connection, via))) => {
+            if let Via::Relay(relay) = via {
+                tracing::info!("{node:?} cannot be dialled; connected through {relay:?}");
+            } else if inner.udp {
                 tracing::info!("{node:?} does not answer over UDP; connected over TLS-TCP");
             }
             inner.paths.answered(&node, connection.rtt);
-            inner.paths.reached(&node, Via::TlsTcp, clock::now());
+            inner.paths.reached(&node, via, connection.version, clock::now());
             pool.put(connection);
             Ok(None)
         }

@@ -1,14 +1,17 @@
 //! Which path reaches a peer: QUIC first; when its handshake stays silent, TLS-TCP beside it, so
-//! that a peer behind a UDP block costs a short wait and a dead one no more than one timeout.
+//! that a peer behind a UDP block costs a short wait and a dead one no more than one timeout. A pipe
+//! through a relay comes last.
 
 use crate::alpn::Alpn;
 use crate::error::TransferError;
+use crate::paths::Via;
 use crate::tcp::session::Cut;
 use crate::tcp::{self, pool};
 use crate::tls::{Rule, SERVER_NAME};
 use crate::transfer::Inner;
-use crate::{hello, quic};
-use futures::stream::FuturesUnordered;
+use crate::{hello, quic, relay};
+use futures::future::BoxFuture;
+use futures::stream::{self, FuturesUnordered};
 use futures::{Stream, StreamExt};
 use protocol::id::NodeId;
 use quinn::Connection;
@@ -18,6 +21,8 @@ use std::time::Duration;
 
 /// A further address is tried when the ones before have not answered after this.
 const STAGGER: Duration = Duration::from_millis(100);
+/// Longest attempt through relays.
+const RELAY_WITHIN: Duration = Duration::from_secs(4);
 /// Reasons of failure that are told.
 const REASONS_MAX: usize = 2;
 
@@ -86,7 +91,7 @@ pub(crate) async fn dial(
     alpn: Alpn,
     addrs: &[SocketAddr],
     cut: &Cut,
-) -> Result<Won<Quic, pool::Connection>, TransferError> {
+) -> Result<Won<Quic, (pool::Connection, Via)>, TransferError> {
     let whole = inner.limits.connect;
     let patience = patience(inner.limits.udp_patience, whole);
     let over_udp = if inner.udp { addrs } else { &[] };
@@ -94,8 +99,32 @@ pub(crate) async fn dial(
     let tls = staggered(addrs, node, whole.saturating_sub(patience), |addr| {
         tcp::connect_member(inner, node, alpn, addr, cut)
     });
+    // Twice, because a node that has just started opens its uplinks meanwhile.
+    let tries = if alpn == Alpn::Relay { 0 } else { 2 };
+    let pipe = stream::iter(0..tries).filter_map(async |_| {
+        tokio::time::sleep(whole / 5).await;
+        relay::may_connect(inner, &node).then_some(())?;
+        Some(dial_pipe(inner, node, alpn, cut).await)
+    });
+    let tls = stream::select(tls.map(|it| it.map(|connection| (connection, Via::TlsTcp))), pipe);
     let raced = race(quic, tls, patience, |e| matches!(e, TransferError::Unreachable { .. }));
     raced.await.map_err(|errors| summary(node, errors))
+}
+
+/// Reaches a member through a relay only. Boxed, because the relay is dialled too.
+pub(crate) fn dial_pipe<'a>(
+    inner: &'a Arc<Inner>,
+    node: NodeId,
+    alpn: Alpn,
+    cut: &'a Cut,
+) -> BoxFuture<'a, Result<(pool::Connection, Via), TransferError>> {
+    Box::pin(async move {
+        let silent = |_| TransferError::Unreachable { node, reason: "no answer by a relay".into() };
+        let connecting =
+            tokio::time::timeout(RELAY_WITHIN, tcp::connect_relayed(inner, node, alpn, cut));
+        let (connection, relay) = connecting.await.map_err(silent)??;
+        Ok((connection, Via::Relay(relay)))
+    })
 }
 
 /// Reaches a member over TLS-TCP only.
@@ -184,7 +213,9 @@ async fn dial_quic(
     let unreachable = |reason: String| TransferError::Unreachable { node, reason };
     let rule = Rule::Member { node, host: Arc::clone(&inner.host) };
     let tls = inner.identity.client(alpn, rule).map_err(|e| unreachable(e.to_string()))?;
-    let config = quic::client_config(tls, &inner.client_transport).map_err(unreachable)?;
+    let transport =
+        if alpn == Alpn::Relay { &inner.relay_transport } else { &inner.client_transport };
+    let config = quic::client_config(tls, transport).map_err(unreachable)?;
     let connection = inner
         .endpoint
         .connect_with(config, addr, SERVER_NAME)

@@ -22,6 +22,11 @@ pub trait Host: Send + Sync + 'static {
     /// Asked in the TLS handshake and for each stream, so it must be quick.
     fn is_member(&self, node: &NodeId) -> bool;
 
+    /// Where a member listens. Only members with addresses are used as relays.
+    fn addresses(&self, _node: &NodeId) -> Vec<SocketAddr> {
+        Vec::new()
+    }
+
     /// A stranger asks to join. Its key is the one of its TLS session; the proofs of both sides
     /// are over `exporter`.
     fn join(

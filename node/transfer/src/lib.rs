@@ -4,7 +4,7 @@
 //!
 //! * [`Transfer`] is the node's endpoint. It answers several protocols, told apart by ALPN:
 //!   `dn-serve/1` (a placed prompt out, its stream back), `dn-blocks/1` and `dn-bulk/1` (blocks out of DRAM slots),
-//!   `dn-blobs/1` (model cards), `dn-join/1` (a stranger with a token) and `dn-rejoin/1` (one with a
+//!   `dn-blobs/1` (model cards), `dn-relay/1` (pipes to members behind NAT), `dn-join/1` (a stranger with a token) and `dn-rejoin/1` (one with a
 //!   certificate).
 //! * [`Host`] is what the node supplies: who is a member, and the answers.
 //!
@@ -37,6 +37,7 @@ mod paths;
 mod probe;
 mod quic;
 mod rdma;
+mod relay;
 mod repoll;
 mod serve;
 mod sockets;

@@ -3,6 +3,7 @@
 use crate::bulk::BulkStats;
 use crate::config::Limits;
 use protocol::id::NodeId;
+use protocol::wire::handshake::VERSION_6;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -20,14 +21,25 @@ pub enum Via {
     Quic,
     /// TLS over TCP, because UDP did not get through.
     TlsTcp,
+    /// TLS on a pipe, because the peer cannot be dialled. The relay is this node if the peer has an uplink here.
+    Relay(NodeId),
 }
 
 impl Via {
+    /// All [names](Self::name).
+    pub const NAMES: [&str; 3] = ["quic", "tls-tcp", "relay"];
+
+    /// The relay, if there is one.
+    pub const fn relay(self) -> Option<NodeId> {
+        if let Self::Relay(relay) = self { Some(relay) } else { None }
+    }
+
     /// Its name, as `status` and metrics show it.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Quic => "quic",
             Self::TlsTcp => "tls-tcp",
+            Self::Relay(_) => "relay",
         }
     }
 }
@@ -50,6 +62,8 @@ pub struct PathStats {
     pub node: NodeId,
     /// How the peer was reached last; `None` before the first time.
     pub via: Option<Via>,
+    /// The last attempt to connect has failed.
+    pub no_path: bool,
     /// Times that the peer was reached over TLS-TCP because QUIC was silent, since start.
     pub udp_blocked: u64,
     /// Round-trip time of the newest connection in milliseconds; `None` before the first.
@@ -94,6 +108,12 @@ struct Path {
     udp_probe_at: Option<Instant>,
     /// Such tries in a row.
     udp_probes: u32,
+    no_path: bool,
+    /// Since when the peer has been dialled directly, if its release can relay.
+    can_relay: Option<Instant>,
+    /// Its QUIC connections to this node, and whether its last connection here was over TCP instead.
+    inbound: usize,
+    inbound_over_tcp: bool,
 }
 
 pub(crate) fn doubled(first: Duration, times: u32, longest: Duration) -> Duration {
@@ -156,6 +176,7 @@ impl Paths {
     /// callers that waited together, one counts.
     pub(crate) fn failed_since(&self, node: &NodeId, failures: u64, now: Instant) {
         if self.failures(node) == failures {
+            self.with(node, |path| path.no_path = true);
             self.failed(node, now);
         }
     }
@@ -180,20 +201,22 @@ impl Paths {
     }
 
     /// The peer was reached this way.
-    pub(crate) fn reached(&self, node: &NodeId, via: Via, now: Instant) {
+    pub(crate) fn reached(&self, node: &NodeId, via: Via, version: u16, now: Instant) {
         self.with(node, |path| {
             path.via = Some(via);
+            let can_relay = version > VERSION_6 && !matches!(via, Via::Relay(_));
+            path.can_relay = path.can_relay.or(Some(now)).filter(|_| can_relay);
+            path.udp_blocked += u64::from(via == Via::TlsTcp);
             match via {
-                Via::Quic => {
-                    path.udp_probe_at = None;
-                    path.udp_probes = 0;
-                }
-                Via::TlsTcp => {
-                    path.udp_blocked += 1;
-                    path.udp_probe_at = Some(now + self.probe);
-                }
+                Via::Quic => (path.udp_probe_at, path.udp_probes) = (None, 0),
+                Via::TlsTcp | Via::Relay(_) => path.udp_probe_at = Some(now + self.probe),
             }
         });
+    }
+
+    /// Connections to the peer are open.
+    pub(crate) fn works(&self, node: &NodeId) {
+        self.with(node, |path| path.no_path = false);
     }
 
     /// TLS-TCP has failed too: the next attempt tries both again.
@@ -211,6 +234,7 @@ impl Paths {
     pub(crate) fn answered(&self, node: &NodeId, rtt: Duration) {
         self.with(node, |path| {
             path.rtt = Some(rtt);
+            path.no_path = false;
             path.strikes = 0;
             path.quarantined_until = None;
         });
@@ -223,7 +247,9 @@ impl Paths {
             if bytes < SAMPLE_MIN_BYTES {
                 return;
             }
-            let seconds = took.saturating_sub(rtt).max(Duration::from_micros(1)).as_secs_f64();
+            // The round trip may have been measured on a busy machine, and be longer than this fetch.
+            let sending = took.saturating_sub(rtt).max(took / 10);
+            let seconds = sending.max(Duration::from_micros(1)).as_secs_f64();
             let sample = bytes as f64 / seconds;
             let before = path.bandwidth.unwrap_or(sample);
             path.bandwidth = Some(before + SMOOTHING * (sample - before));
@@ -244,6 +270,7 @@ impl Paths {
             node: *node,
             bulk: None,
             via: path.via,
+            no_path: path.no_path,
             udp_blocked: path.udp_blocked,
             rtt_ms: path.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
             bandwidth_bytes_s: path.bandwidth,
@@ -258,5 +285,6 @@ impl Paths {
     }
 }
 
+mod relays;
 #[cfg(test)]
 mod tests;

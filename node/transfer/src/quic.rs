@@ -3,7 +3,9 @@
 //! Measured: about 1 GB/s on loopback needs an MTU of 6500 with segmentation offload and large
 //! windows; larger MTUs with offload hang, so 6500 is the ceiling.
 
+use crate::alpn::Alpn;
 use crate::config::Limits;
+use crate::relay::pipe::{KEEP_ALIVE, SILENCE_MAX};
 use protocol::sign::Keypair;
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::udp::UdpSocketState;
@@ -63,6 +65,14 @@ pub(crate) fn client_transport(limits: &Limits) -> TransportConfig {
     config
 }
 
+/// For connections to a relay. Only each pipe has a window, so that none holds up another.
+pub(crate) fn relay_transport(limits: &Limits) -> TransportConfig {
+    let mut config =
+        client_transport(&Limits { idle: SILENCE_MAX, keep_alive: KEEP_ALIVE, ..limits.clone() });
+    config.stream_receive_window(VarInt::from_u32(REQUEST_WINDOW)).receive_window(VarInt::MAX);
+    config
+}
+
 /// For connections in: one stream and little memory until [`welcome`].
 pub(crate) fn server_transport(limits: &Limits) -> TransportConfig {
     let mut config = common(limits);
@@ -74,9 +84,10 @@ pub(crate) fn server_transport(limits: &Limits) -> TransportConfig {
 }
 
 /// Gives a member that has said Hello its streams and window.
-pub(crate) fn welcome(connection: &quinn::Connection, streams: u32) {
+pub(crate) fn welcome(connection: &quinn::Connection, streams: u32, alpn: Alpn) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
-    connection.set_receive_window(VarInt::from_u32(MEMBER_WINDOW));
+    let window = if alpn == Alpn::Relay { streams * REQUEST_WINDOW } else { MEMBER_WINDOW };
+    connection.set_receive_window(VarInt::from_u32(window));
 }
 
 /// One connection out as `rustls` describes it.

@@ -8,12 +8,13 @@ use crate::sockets::{BoxPipe, tls_addr};
 use crate::stream::{Receiver, Sender, Stream};
 use crate::tls::{self, Identity, Rule, SERVER_NAME};
 use crate::transfer::Inner;
-use crate::{blobs, blocks, bulk, clock, hello, serve, strangers};
+use crate::{blobs, blocks, bulk, clock, hello, relay, serve, strangers};
 use protocol::id::NodeId;
 use protocol::wire::join::EXPORTER_LABEL;
+use protocol::wire::relay::Service;
 use rustls::pki_types::ServerName;
 use session::Cut;
-use std::io;
+use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,22 @@ pub(crate) const KEPT_BY_CLIENT: u32 = 2;
 
 /// Names the keying material of a bulk connection.
 const BULK_LABEL: &[u8] = b"EXPORTER-dynamo-node-bulk";
+
+/// Where a connection comes from.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin {
+    Address(SocketAddr),
+    Relay(NodeId),
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => address.fmt(f),
+            Self::Relay(relay) => write!(f, "a pipe of {}", relay.short()),
+        }
+    }
+}
 
 /// A TLS session whose peer is known.
 pub(crate) struct Opened {
@@ -94,12 +111,24 @@ pub(crate) async fn connect(
     addr: SocketAddr,
 ) -> Result<Opened, String> {
     let next = tls_addr(addr).ok_or("there is no port after 65535")?;
-    let failed = |e: io::Error| format!("{next} (TCP): {e}");
+    let opened = async {
+        let pipe = sockets.connect(next).await.map_err(|e| e.to_string())?;
+        secure(identity, alpn, rule, pipe).await
+    };
+    opened.await.map_err(|why| format!("{next} (TCP): {why}"))
+}
+
+/// Runs the client's side of TLS on a connection or a pipe.
+async fn secure(
+    identity: &Identity,
+    alpn: Alpn,
+    rule: Rule,
+    pipe: BoxPipe,
+) -> Result<Opened, String> {
     let config = identity.client(alpn, rule).map_err(|e| e.to_string())?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|e| e.to_string())?;
-    let pipe = sockets.connect(next).await.map_err(failed)?;
-    let stream = TlsConnector::from(Arc::new(config)).connect(name, pipe).await.map_err(failed)?;
-    Opened::new(TlsStream::Client(stream))
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, pipe).await;
+    Opened::new(TlsStream::Client(stream.map_err(|e| e.to_string())?))
 }
 
 /// Accepts connections until the endpoint closes; their tasks end with it.
@@ -117,6 +146,7 @@ pub(crate) async fn run(inner: Arc<Inner>, mut down: watch::Receiver<bool>) {
         match accepted {
             Ok((pipe, from)) => {
                 if let Ok(permit) = Arc::clone(&handshakes).try_acquire_owned() {
+                    let from = Origin::Address(from);
                     connections.spawn(handshake(Arc::clone(&inner), pipe, from, permit));
                 }
             }
@@ -129,10 +159,10 @@ pub(crate) async fn run(inner: Arc<Inner>, mut down: watch::Receiver<bool>) {
 }
 
 /// Brings one connection through its handshake and to the protocol that it asked for.
-async fn handshake(
+pub(crate) async fn handshake(
     inner: Arc<Inner>,
     pipe: BoxPipe,
-    from: SocketAddr,
+    from: Origin,
     permit: OwnedSemaphorePermit,
 ) {
     let config = match inner.identity.server(&inner.host) {
@@ -150,20 +180,21 @@ async fn handshake(
         Ok(opened) => opened,
         Err(e) => return tracing::debug!("TLS handshake with {from} failed: {e}"),
     };
-    match opened.alpn {
-        None => {}
-        Some(alpn @ (Alpn::Join | Alpn::Rejoin)) => {
+    match (opened.alpn, from) {
+        (None, _)
+        | (Some(Alpn::Join | Alpn::Rejoin | Alpn::Relay | Alpn::Bulk), Origin::Relay(_)) => {}
+        (Some(alpn @ (Alpn::Join | Alpn::Rejoin)), Origin::Address(from)) => {
             let (peer, exporter) = (opened.peer, opened.exporter);
             let mut stream = opened.split(&Cut::never());
             strangers::answer_over_tls(&inner, &mut stream, alpn, peer, exporter, from).await;
         }
-        Some(alpn) => member(&inner, opened, alpn, from).await,
+        (Some(alpn), _) => member(&inner, opened, alpn, from).await,
     }
 }
 
 /// Serves a member's streams, one after another, until its connection ends or it is no member any
 /// more.
-async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr) {
+async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: Origin) {
     let peer = opened.peer;
     let Some(_credit) = inner.tcp_credits.take(peer) else {
         return tracing::info!("rejected {peer:?}: it has too many TCP connections open");
@@ -177,8 +208,12 @@ async fn member(inner: &Arc<Inner>, opened: Opened, alpn: Alpn, from: SocketAddr
         Err(e) => return tracing::info!("handshake with {peer:?} at {from} failed: {e}"),
     };
     inner.paths.readmit(&peer);
+    if let Origin::Address(_) = from {
+        inner.paths.inbound_over_tcp(&peer);
+    }
     tokio::select! {
         biased;
+        () = inner.closed() => {}
         () = inner.refusal(peer, version) => {}
         () = answer_all(inner, &mut stream, alpn, peer, version) => {}
     }
@@ -206,6 +241,7 @@ async fn answer_all(
             Alpn::Blocks => blocks::answer(inner, peer, version, stream).await,
             Alpn::Kv => crate::calls::answer(inner, peer, stream).await,
             Alpn::Blobs => blobs::answer(inner, peer, stream).await,
+            Alpn::Relay => relay::serve::answer(inner, peer, stream).await,
             _ => serve::answer(inner, peer, version, stream).await,
         }
     }
@@ -223,6 +259,30 @@ pub(crate) async fn connect_member(
     let opened = connect(&inner.identity, &*inner.sockets.tcp, alpn, rule, addr)
         .await
         .map_err(|reason| TransferError::Unreachable { node, reason })?;
+    greet(inner, opened, cut).await
+}
+
+/// The same on a pipe. Also tells the relay.
+pub(crate) async fn connect_relayed(
+    inner: &Arc<Inner>,
+    node: NodeId,
+    alpn: Alpn,
+    cut: &Cut,
+) -> Result<(pool::Connection, NodeId), TransferError> {
+    let (pipe, relay) = relay::connect(inner, node, Service::Transfer).await?;
+    let rule = Rule::Member { node, host: Arc::clone(&inner.host) };
+    let opened = secure(&inner.identity, alpn, rule, Box::new(pipe)).await.map_err(|why| {
+        TransferError::Unreachable { node, reason: format!("{}: {why}", Origin::Relay(relay)) }
+    })?;
+    Ok((greet(inner, opened, cut).await?, relay))
+}
+
+async fn greet(
+    inner: &Inner,
+    opened: Opened,
+    cut: &Cut,
+) -> Result<pool::Connection, TransferError> {
+    let node = opened.peer;
     let mut stream = opened.split(cut);
     let asked = clock::now();
     let version = hello::as_client(inner, &mut stream, node).await?;

@@ -15,8 +15,9 @@ use crate::paths::{PathStats, Paths};
 use crate::probe::{self, Probe};
 use crate::quic;
 use crate::rdma::Fabric;
+use crate::relay::{self, Relaying};
 use crate::serve::{self, kept::Kept, sent::Sent};
-use crate::sockets::Sockets;
+use crate::sockets::{BoxPipe, Sockets};
 use crate::tcp;
 use crate::throttle::Throttle;
 use crate::tls::Identity;
@@ -28,6 +29,7 @@ use protocol::id::NodeId;
 use protocol::op::{FetchOp, Fetched};
 use protocol::trust::Trust;
 use protocol::wire::handshake::Hello;
+use protocol::wire::relay::Service;
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use quinn::{Endpoint, TokioRuntime, TransportConfig};
 use std::borrow::Borrow;
@@ -61,6 +63,8 @@ pub(crate) struct Inner {
     pub(crate) paths: Paths,
     pub(crate) connections: Connections,
     pub(crate) client_transport: Arc<TransportConfig>,
+    pub(crate) relay_transport: Arc<TransportConfig>,
+    pub(crate) relaying: Relaying,
     hello: Mutex<Arc<Hello>>,
     pub(crate) sent: Sent,
     pub(crate) kept: Kept,
@@ -78,6 +82,11 @@ impl Inner {
 
     pub(crate) fn throttle(&self) -> Option<Arc<Throttle>> {
         self.throttle.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Ends when the endpoint closes.
+    pub(crate) async fn closed(&self) {
+        drop(self.down.subscribe().wait_for(|down| *down).await);
     }
 
     /// Ends when a peer of this wire version may be connected no longer.
@@ -164,12 +173,15 @@ impl Transfer {
             paths: Paths::new(&limits),
             connections: Connections::default(),
             client_transport: Arc::new(quic::client_transport(&limits)),
+            relay_transport: Arc::new(quic::relay_transport(&limits)),
+            relaying: Relaying::new(),
             hello: Mutex::new(Arc::new(hello)),
             sent: Sent::new(),
             kept: Kept::new(limits.prompts_kept),
             limits,
         });
         tokio::spawn(accept::run(Arc::clone(&inner), endpoint, server));
+        tokio::spawn(relay::uplink::run(Arc::clone(&inner), going_down.clone()));
         tokio::spawn(tcp::run(Arc::clone(&inner), going_down));
         Ok(Arc::new(Self { inner }))
     }
@@ -206,11 +218,28 @@ impl Transfer {
         for alpn in [Alpn::Serve, Alpn::Blocks] {
             connections::warm(&self.inner, node, alpn, addrs).await?;
         }
+        self.inner.paths.works(&node);
         // An operator who has chosen a faster carrier sees at once whether it works.
         if self.inner.bulk.plain || self.inner.bulk.rdma.is_some() {
             bulk::dial::grow(&self.inner, &self.inner.bulk_pools.of(node), addrs, 1);
         }
         Ok(())
+    }
+
+    /// Whether a member [without a path](PathStats::no_path) should be dialled again now. Says so once for each
+    /// pause.
+    pub fn is_due(&self, node: &NodeId) -> bool {
+        self.inner.paths.admit(node, clock::now()).is_ok()
+    }
+
+    /// A pipe for gossip to a member that cannot be dialled. It is neither authenticated nor encrypted end to end.
+    pub async fn pipe(&self, node: NodeId) -> Result<BoxPipe, TransferError> {
+        Ok(Box::new(relay::connect(&self.inner, node, Service::Gossip).await?.0))
+    }
+
+    /// The next such pipe to this node.
+    pub async fn accept_pipe(&self) -> Option<BoxPipe> {
+        self.inner.relaying.incoming.lock().await.recv().await
     }
 
     /// Sends a placed request to a member. Its answers come on the returned channel, which closes

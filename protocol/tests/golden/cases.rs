@@ -69,6 +69,7 @@ pub(crate) fn all() -> Vec<Case> {
     cases.extend(crate::kv::cases());
     cases.extend(blocks());
     cases.extend(crate::bulk::cases());
+    cases.extend(crate::relay::cases());
     cases.extend(blobs());
     cases.extend(structures());
     cases

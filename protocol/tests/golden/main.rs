@@ -19,6 +19,7 @@ mod fixtures;
 mod fuzz;
 mod gossip;
 mod kv;
+mod relay;
 mod serve;
 mod state;
 mod values;

@@ -54,6 +54,7 @@ mod policies;
 mod pressure;
 mod purges;
 mod quotas;
+mod relays;
 mod released;
 mod reloads;
 mod replay;

@@ -399,10 +399,18 @@ fn a_blocked_gossip_port_is_named_on_both_sides() {
 }
 
 #[test]
-fn blocked_transfer_ports_are_named() {
-    in_namespaces("netns::blocked_transfer_ports_are_named", async |lab| {
+fn blocked_transfer_ports_are_got_around_or_named() {
+    in_namespaces("netns::blocked_transfer_ports_are_got_around_or_named", async |lab| {
         lab.block(&["ipproto udp", "ipproto tcp dport 7601 to 10.77.0.2"])?;
-        let (a, _b) = lab.pair("").await;
+        let (a, b) = lab.pair("").await;
+        eventually("B has an uplink", async || (a.via(&b).await == "relay").then_some(())).await;
+        served_and_fetched(&a, &b, 7).await;
+        run("ip", "rule add pref 2 iif va ipproto tcp dport 7601 blackhole")?;
+        eventually("A has no path", async || {
+            a.ask(&b, "Hello", "later").await;
+            (a.view(&b).await["path"]["no_path"] == true).then_some(())
+        })
+        .await;
         a.warns("requests and blocks cannot reach it on UDP port 7600 or TCP port 7601").await;
         Ok(())
     });

@@ -63,6 +63,12 @@ impl transfer::Host for Host {
         self.services().is_some_and(|it| it.requests.local.members.is_member(node))
     }
 
+    fn addresses(&self, node: &NodeId) -> Vec<SocketAddr> {
+        self.services()
+            .map(|it| it.requests.local.members.roster.addresses(node))
+            .unwrap_or_default()
+    }
+
     fn is_producer(&self, node: &NodeId) -> bool {
         self.services().is_some_and(|it| it.requests.local.members.is_producer(node))
     }

@@ -1,6 +1,6 @@
 use super::*;
+use crate::cluster::network::sockets::Socket;
 use futures::io::Cursor;
-use libp2p::tcp::tokio::TcpStream;
 
 fn list(nonce: u64) -> Vec<Direct> {
     vec![Direct::Probe { nonce }, Direct::Ack { nonce }]
@@ -12,12 +12,13 @@ async fn one_stream_carries_many_lists_in_order() {
     let ours = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (theirs, _) = listener.accept().await.unwrap();
     let sending = async {
-        let mut stream = TcpStream(ours);
+        let mut stream = Socket(Box::new(ours));
         for nonce in 0..100 {
             stream = send(stream, list(nonce)).await.unwrap();
         }
     };
-    let ((), received) = tokio::join!(sending, receive(TcpStream(theirs)).collect::<Vec<_>>());
+    let ((), received) =
+        tokio::join!(sending, receive(Socket(Box::new(theirs))).collect::<Vec<_>>());
     assert_eq!(received, (0..100).map(list).collect::<Vec<_>>());
 }
 

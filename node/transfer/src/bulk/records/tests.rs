@@ -1,9 +1,6 @@
 use super::*;
-use crate::sockets::Pipe;
 use proptest::prelude::*;
 use tokio::io::DuplexStream;
-
-impl Pipe for DuplexStream {}
 
 fn end(pipe: DuplexStream, is_holder: bool, plain: bool) -> Records {
     Records { plain, ..Records::new(Box::new(pipe), &[7; 32], is_holder, Duration::from_secs(60)) }

@@ -1,0 +1,79 @@
+//! Reaching members that cannot be dialled, through uplinks and pipes.
+//!
+//! [`uplink`] is the side of such a member, [`serve`] that of its relays, and this file that of whoever wants to
+//! reach it. No member announces its relays, because that news would need the path that is missing. Instead, all
+//! choose them by one rule: see `paths/relays.rs`.
+
+pub(crate) mod pipe;
+pub(crate) mod serve;
+pub(crate) mod uplink;
+
+use crate::credits::Credits;
+use crate::error::TransferError;
+use crate::sockets::BoxPipe;
+use crate::transfer::Inner;
+use protocol::id::NodeId;
+use protocol::wire::relay::{Answer, Request, Service};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::DuplexStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+/// Relays that are asked for one pipe.
+const ASKED_MAX: usize = 4;
+/// Longest wait for one of them.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Pipes that a relay carries for one caller, and for all.
+const PIPES_PER_MEMBER: usize = 256;
+const PIPES_MAX: usize = 4096;
+/// Pipes for gossip that wait to be accepted.
+const BACKLOG: usize = 64;
+
+/// A node's part in relaying.
+pub(crate) struct Relaying {
+    uplinks: Mutex<serve::Uplinks>,
+    pipes: Arc<Credits>,
+    gossip: mpsc::Sender<BoxPipe>,
+    pub(crate) incoming: tokio::sync::Mutex<mpsc::Receiver<BoxPipe>>,
+}
+
+impl Relaying {
+    pub(crate) fn new() -> Self {
+        let (gossip, incoming) = mpsc::channel(BACKLOG);
+        let pipes = Credits::new(PIPES_PER_MEMBER, PIPES_MAX);
+        Self { uplinks: Mutex::default(), pipes, gossip, incoming: incoming.into() }
+    }
+}
+
+/// Whether any relay is known that may have a member's uplink.
+pub(crate) fn may_connect(inner: &Inner, node: &NodeId) -> bool {
+    serve::has_uplink(inner, node) || !inner.paths.relays_to(node).is_empty()
+}
+
+/// A pipe to a member and its relay, which is this node itself if the member has an uplink here.
+pub(crate) async fn connect(
+    inner: &Arc<Inner>,
+    node: NodeId,
+    service: Service,
+) -> Result<(DuplexStream, NodeId), TransferError> {
+    if let Ok(pipe) = serve::call(inner, node, service).await {
+        return Ok((pipe, inner.hello().node));
+    }
+    let mut reason = "it has no uplink to a member that this node reaches".to_owned();
+    for relay in inner.paths.relays_to(&node).into_iter().take(ASKED_MAX) {
+        let asked = async {
+            let mut pipe = pipe::open(inner, relay, Request::Connect(node, service)).await?;
+            Some((pipe::read(&mut pipe).await?, pipe))
+        };
+        let why = match timeout(ANSWER_WITHIN, asked).await.ok().flatten() {
+            Some((Answer::Joined, pipe)) => return Ok((pipe, relay)),
+            Some((Answer::NoUplink, _)) => continue,
+            Some((Answer::Silent, _)) => "gets no answer from it",
+            Some((Answer::Busy, _)) => "carries too many pipes",
+            None => "does not answer",
+        };
+        reason = format!("the relay {} {why}", relay.short());
+    }
+    Err(TransferError::Unreachable { node, reason })
+}

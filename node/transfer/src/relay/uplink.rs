@@ -1,0 +1,64 @@
+//! The side of a member that others cannot dial: it keeps uplinks, and takes the calls that come on them.
+
+use super::pipe;
+use crate::transfer::Inner;
+use crate::{clock, tcp};
+use protocol::id::NodeId;
+use protocol::wire::relay::{Call, Request, Service};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
+
+/// With two, one relay may die.
+const UPLINKS: usize = 2;
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Calls of one relay that are being taken at once; more are dropped.
+const HANDSHAKES_MAX: usize = 256;
+
+/// Keeps the uplinks that are needed, until the endpoint closes.
+pub(crate) async fn run(inner: Arc<Inner>, mut down: watch::Receiver<bool>) {
+    let (mut tasks, mut uplinks) = (JoinSet::new(), BTreeMap::<NodeId, AbortHandle>::new());
+    while timeout(LOOK_EVERY, down.wait_for(|down| *down)).await.is_err() {
+        while tasks.try_join_next().is_some() {}
+        let mut wanted = inner.paths.uplinks(&inner.hello().node, clock::now());
+        wanted
+            .retain(|relay| inner.host.is_member(relay) && !inner.host.addresses(relay).is_empty());
+        wanted.truncate(UPLINKS);
+        let unwanted =
+            |relay: &NodeId, task: &mut AbortHandle| task.is_finished() || !wanted.contains(relay);
+        uplinks.extract_if(.., unwanted).for_each(|(_, task)| task.abort());
+        for relay in wanted {
+            uplinks.entry(relay).or_insert_with(|| tasks.spawn(keep(Arc::clone(&inner), relay)));
+        }
+    }
+}
+
+async fn keep(inner: Arc<Inner>, relay: NodeId) -> Option<()> {
+    let mut uplink = pipe::open(&inner, relay, Request::Uplink).await?;
+    tracing::info!(relay = %relay.short(), "opened an uplink to a member that has not dialled back");
+    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    loop {
+        let call = pipe::read(&mut uplink).await?;
+        if let Ok(permit) = Arc::clone(&handshakes).try_acquire_owned() {
+            tokio::spawn(take(Arc::clone(&inner), relay, call, permit));
+        }
+    }
+}
+
+async fn take(
+    inner: Arc<Inner>,
+    relay: NodeId,
+    call: Call,
+    permit: OwnedSemaphorePermit,
+) -> Option<()> {
+    let opening = pipe::open(&inner, relay, Request::Accept(call.number));
+    let pipe = Box::new(timeout(inner.limits.first_frame, opening).await.ok()??);
+    match call.service {
+        Service::Gossip => inner.relaying.gossip.try_send(pipe).ok()?,
+        Service::Transfer => tcp::handshake(inner, pipe, tcp::Origin::Relay(relay), permit).await,
+    }
+    Some(())
+}
