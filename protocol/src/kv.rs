@@ -157,7 +157,7 @@ pub struct Tombstone {
     pub id: u128,
     /// What must go.
     pub blocks: Blocks,
-    /// When it was ordered, in Unix seconds; for people only.
+    /// When it was ordered, in Unix seconds. No result depends on it.
     pub unix: u64,
     /// On which node.
     pub by: NodeId,
@@ -212,6 +212,17 @@ pub enum Call {
     Usage(Vec<Usage>, Option<(UsageKey, u32)>),
     /// Answered by [`Reply::Tables`]. Since version 7, which needs [`Self::Purges`] only for older peers.
     Tables(Exchange),
+    /// Answered by [`Reply::Bucket`]. Since version 7.
+    Bucket,
+}
+
+/// What a member knows of its bucket, which need not be that of the others.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct BucketReport {
+    /// The ids of the purges whose objects may be left.
+    pub open: Vec<u128>,
+    /// What its operator should mend.
+    pub warnings: Vec<String>,
 }
 
 /// The answer to a [`Call`].
@@ -227,4 +238,6 @@ pub enum Reply {
     Failed(String),
     /// The caller's entries are durable and applied.
     Tables(Exchange),
+    /// `None` from a member without one.
+    Bucket(Option<BucketReport>),
 }

@@ -27,6 +27,9 @@ type Opened = (Box<dyn ObjectStore>, Path);
 
 /// Objects are encrypted and requests are signed, so naming such an endpoint is enough to allow it.
 fn is_plain_http(endpoint: &str) -> Result<bool, &'static str> {
+    if endpoint.contains(char::is_whitespace) {
+        return Err("the endpoint has a space in it");
+    }
     let url =
         reqwest::Url::parse(endpoint).ok().filter(|it| matches!(it.scheme(), "http" | "https"));
     let url = url.ok_or("the endpoint must begin with http:// or https://")?;
@@ -39,8 +42,16 @@ fn is_plain_http(endpoint: &str) -> Result<bool, &'static str> {
 impl Config {
     /// The folder that the URL names, if it is local.
     pub fn folder(&self) -> Option<&str> {
-        let folder = self.url.strip_prefix("file://").unwrap_or(&self.url);
-        (!folder.is_empty() && !folder.contains("://")).then_some(folder)
+        if let Some(folder) = self.url.strip_prefix("file://") {
+            return Some(folder).filter(|it| !it.is_empty());
+        }
+        // A mistyped URL must not become a folder, whose blocks would end with the machine.
+        let (first, rest) = self.url.split_once('/').unwrap_or((&self.url, ""));
+        let is_url = first.ends_with(':')
+            || self.url.contains("://")
+            || matches!(first, "s3" | "gs" | "az") && rest.starts_with('/')
+            || self.options.keys().any(|key| key.ends_with("endpoint"));
+        (!self.url.is_empty() && !is_url).then_some(&self.url)
     }
 
     /// What is wrong with it. Nothing is sent or created.
@@ -62,7 +73,8 @@ impl Config {
             let store = object_store::local::LocalFileSystem::new_with_prefix(folder)?;
             return Ok((Box::new(store), Path::default()));
         }
-        let url = reqwest::Url::parse(&self.url)?;
+        let url = reqwest::Url::parse(&self.url).ok().filter(reqwest::Url::has_host);
+        let url = url.ok_or("url does not begin with a scheme and ://")?;
         if url.password().is_some() || url.query().is_some() {
             return Err(
                 "the URL has a password or a query; credentials belong in the environment".into()
@@ -75,7 +87,7 @@ impl Config {
             ($builder:ty) => {{
                 let mut builder = <$builder>::from_env().with_url(url).with_retry(retry);
                 for (key, value) in &self.options {
-                    builder = builder.with_config(key.parse()?, value);
+                    builder = builder.with_config(key.parse()?, value.trim());
                 }
                 let endpoint =
                     "endpoint".parse().ok().and_then(|key| builder.get_config_value(&key));

@@ -1,31 +1,39 @@
 //! What works in the bucket, and what an operator is told of the rest.
 
+use crate::fault::remedy;
 use std::time::Duration;
 
 /// The pause before a bucket that has failed is checked again. It doubles up to 32 times this.
 const REST: Duration = Duration::from_millis(250);
 
+const VERSIONED: &str = "the bucket keeps versions of old and purged objects; turn its versioning off, or let a \
+                         lifecycle rule remove them";
+
+/// What has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
 #[derive(Default)]
 pub(crate) struct Health {
-    /// Why reading or writing has failed. Nothing is searched or written until a check succeeds.
+    /// Why reading or writing has failed. Nothing is written until a check succeeds.
     failure: Option<String>,
+    /// Nothing is searched either. A bucket that is only full or read-only is still read.
+    pub(crate) is_unreadable: bool,
     /// Failures since a block was last written.
     strikes: u32,
     /// Why objects cannot be listed or deleted. Blocks are still read and written.
     sweep_failure: Option<String>,
     /// The store keeps what is deleted or overwritten.
-    pub(crate) versioned: bool,
-}
-
-/// Returns whether there was no reason before.
-fn note(place: &mut Option<String>, why: Option<&str>) -> bool {
-    let printable = |why: &str| why.chars().filter(|c| !c.is_control()).take(400).collect();
-    std::mem::replace(place, why.map(printable)).is_none()
+    versioned: bool,
 }
 
 impl Health {
-    pub(crate) fn failed(&mut self, why: &str) {
-        if note(&mut self.failure, Some(why)) {
+    pub(crate) fn failed(&mut self, access: Access, why: String) {
+        self.is_unreadable |= access == Access::Read;
+        if self.failure.replace(why).is_none() {
             self.failure().inspect(|text| tracing::warn!("{text}"));
         }
     }
@@ -38,6 +46,7 @@ impl Health {
     }
 
     pub(crate) fn checked(&mut self) {
+        self.is_unreadable = false;
         if self.failure.take().is_some() {
             tracing::info!("the bucket works again");
         }
@@ -47,32 +56,36 @@ impl Health {
         self.strikes = 0;
     }
 
-    pub(crate) fn swept(&mut self, failure: Option<&str>) {
-        if note(&mut self.sweep_failure, failure) {
+    pub(crate) fn set_versioned(&mut self, versioned: bool) {
+        if !std::mem::replace(&mut self.versioned, versioned) && versioned {
+            tracing::warn!("{VERSIONED}");
+        }
+    }
+
+    pub(crate) fn swept(&mut self, failure: Option<String>) {
+        if std::mem::replace(&mut self.sweep_failure, failure).is_none() {
             self.sweep_failure().inspect(|text| tracing::warn!("{text}"));
         }
     }
 
     pub(crate) fn failure(&self) -> Option<String> {
         let why = self.failure.as_ref()?;
-        Some(format!(
-            "the bucket fails, and the node goes on without it; check [bucket] and its credentials: {why}"
-        ))
+        let stopped = if self.is_unreadable { "read or written" } else { "written" };
+        let remedy = remedy(why).unwrap_or("check [bucket] and its credentials");
+        Some(format!("the bucket fails, so no blocks are {stopped}: {why}; {remedy}"))
     }
 
     fn sweep_failure(&self) -> Option<String> {
         let why = self.sweep_failure.as_ref()?;
-        Some(format!(
-            "old and purged objects stay in the bucket: {why}; allow listing, reading and deleting, or set \
-             disable_bulk_delete = \"true\" in bucket.options for a store that deletes only one by one"
-        ))
+        let remedy = remedy(why).unwrap_or(
+            "if the store deletes only one by one, set disable_bulk_delete = \"true\" in bucket.options",
+        );
+        Some(format!("old and purged objects stay in the bucket: {why}; {remedy}"))
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let versions = "the bucket keeps versions of old and purged objects; turn its versioning off, or let a \
-                        lifecycle rule remove them";
         // A bucket that fails altogether fails its sweeps too.
         let failure = self.failure().or_else(|| self.sweep_failure());
-        failure.into_iter().chain(self.versioned.then(|| versions.into())).collect()
+        failure.into_iter().chain(self.versioned.then(|| VERSIONED.into())).collect()
     }
 }

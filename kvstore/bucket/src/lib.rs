@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::indexing_slicing)] // does I/O
 
 mod config;
+mod fault;
 mod health;
 mod object;
 mod sweep;
@@ -11,7 +12,7 @@ pub use config::Config;
 
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
-use health::Health;
+use health::{Access, Health};
 use kernels::Pool;
 use kvstore::Search;
 use object::{HEAD_MAX, Head, Seal};
@@ -111,7 +112,12 @@ impl Bucket {
         names.map(|name| (name, counts.get(name).copied().unwrap_or(0)))
     }
 
-    /// Why it is not read or written now, with the remedy.
+    /// Whether it is searched now.
+    pub fn is_readable(&self) -> bool {
+        !self.health.lock().is_unreadable
+    }
+
+    /// Why it is not written now, with the remedy.
     pub fn failure(&self) -> Option<String> {
         self.health.lock().failure()
     }
@@ -131,12 +137,15 @@ impl Bucket {
     pub async fn watch(&self) {
         let mut first = true;
         loop {
-            if self.put(&self.named("check"), Vec::new()).await.is_some() {
+            let check = self.named("check");
+            if self.put(&check, Vec::new()).await.is_some() {
                 self.health.lock().checked();
                 if std::mem::take(&mut first) {
                     let failure = self.may_sweep().await.err();
-                    self.health.lock().swept(failure.as_deref());
+                    self.health.lock().swept(failure);
                 }
+            } else if !self.is_readable() && self.run(self.store.head(&check)).await.is_ok() {
+                self.health.lock().is_unreadable = false;
             }
             loop {
                 let rest = self.health.lock().rest();
@@ -170,7 +179,7 @@ impl Bucket {
         match tokio::time::timeout(self.within, operation).await {
             Ok(Ok(Ok(value))) => Ok(Some(value)),
             Ok(Ok(Err(object_store::Error::NotFound { .. }))) => Ok(None),
-            Ok(Ok(Err(error))) => Err(error.to_string()),
+            Ok(Ok(Err(error))) => Err(fault::cause(&error)),
             Ok(Err(_)) => {
                 Err("an option or credential has a character that HTTP does not allow".into())
             }
@@ -178,26 +187,20 @@ impl Bucket {
         }
     }
 
-    /// The same, and `None` if it fails, which takes the bucket out of use.
-    async fn attempt<T>(
-        &self,
-        operation: impl Future<Output = object_store::Result<T>>,
-    ) -> Option<T> {
-        self.run(operation).await.map_err(|why| self.failed(&why)).ok()?
-    }
-
-    fn failed(&self, why: &str) {
-        self.health.lock().failed(why);
+    /// Takes the bucket out of use.
+    fn failed(&self, access: Access, why: String) {
+        self.health.lock().failed(access, why);
         self.failing.notify_one();
     }
 
     async fn put(&self, path: &Path, object: impl Into<PutPayload>) -> Option<()> {
         // "Not found" is the bucket then.
         let put = async { Ok(self.store.put(path, object.into()).await) };
-        let done =
-            self.attempt(put).await?.map_err(|error| self.failed(&error.to_string())).ok()?;
-        self.health.lock().versioned =
-            self.tells_versioning && done.version.is_some_and(|it| it != "null");
+        let done = self.run(put).await.transpose()?;
+        let done = done.and_then(|it| it.map_err(|error| fault::cause(&error)));
+        let done = done.map_err(|why| self.failed(Access::Write, why)).ok()?;
+        let has_version = done.version.is_some_and(|it| it != "null");
+        self.health.lock().set_versioned(self.tells_versioning && has_version);
         Some(())
     }
 
@@ -215,8 +218,8 @@ impl Bucket {
     /// long its first answer took. Where the model needs a checkpoint, the keys found end at one.
     pub async fn search(&self, keys: &[BlockKey], within: Duration) -> (usize, Duration) {
         let has = async |key: BlockKey| {
-            let head =
-                self.head(&*self.store, &key).await.map_err(|why| self.failed(&why)).ok().flatten();
+            let head = self.head(&*self.store, &key).await;
+            let head = head.map_err(|why| self.failed(Access::Read, why)).ok().flatten();
             head.as_ref().filter(|head| head.is_none()).inspect(|_| self.count("corrupt"));
             head.flatten().is_some_and(|head| self.is_current(&head))
         };
@@ -229,7 +232,7 @@ impl Bucket {
         };
         let _ = tokio::time::timeout(within.min(SEARCH_WITHIN), rounds).await;
         if first.is_none() && within >= SEARCH_WITHIN {
-            self.failed(&format!("no answer within {} s", SEARCH_WITHIN.as_secs()));
+            self.failed(Access::Read, format!("no answer within {} s", SEARCH_WITHIN.as_secs()));
         }
         (search.usable(), first.unwrap_or(began.elapsed()))
     }
@@ -254,7 +257,8 @@ impl Bucket {
             let fits = found.meta.size <= pool.slot_bytes() as u64 + 2 * HEAD_MAX;
             if fits { found.bytes().await.map(Vec::from) } else { Ok(Vec::new()) }
         };
-        let (mut object, seal) = (self.attempt(get).await?, self.seal.clone());
+        let object = self.run(get).await.map_err(|why| self.failed(Access::Read, why)).ok()?;
+        let (mut object, seal) = (object?, self.seal.clone());
         let open = move || {
             let (head, bytes) = seal.open(&key, &mut object)?;
             head.block.signed.covers(&key, bytes).then(|| (head, bytes.to_vec()))

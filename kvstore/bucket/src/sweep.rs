@@ -1,5 +1,6 @@
 //! Deletes the objects that are old or purged. Readers refuse a purged one long before that.
 
+use crate::fault::cause;
 use crate::{AT_ONCE, Bucket};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
@@ -56,16 +57,17 @@ impl Bucket {
     /// False if any may be left.
     pub async fn sweep(&self, purges: bool) -> bool {
         let failure = self.sweep_all(purges).await.err();
-        self.health.lock().swept(failure.as_deref());
-        failure.is_none()
+        let is_whole = failure.is_none();
+        self.health.lock().swept(failure);
+        is_whole
     }
 
     async fn sweep_all(&self, purges: bool) -> Result<(), String> {
         // A bucket that is full or read-only must still be swept.
         let _ = self.run(self.sweeper.put(&self.named(SWEPT), Vec::new().into())).await;
         let listed = self.sweeper.list(Some(&self.root));
-        let judged = listed
-            .map(async |object| self.judge(object.map_err(|it| it.to_string())?, purges).await);
+        let judged =
+            listed.map(async |object| self.judge(object.map_err(|it| cause(&it))?, purges).await);
         let mut judged = std::pin::pin!(judged.buffer_unordered(AT_ONCE));
         let (mut outcome, mut doomed, mut failures) = (self.may_sweep().await, Vec::new(), 0);
         // One object that fails does not shield the others, but a store that fails them all ends the sweep.
@@ -101,7 +103,7 @@ impl Bucket {
             match result {
                 Ok(_) => self.count("deleted"),
                 Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => outcome = outcome.and(Err(error.to_string())),
+                Err(error) => outcome = outcome.and(Err(cause(&error))),
             }
         }
         outcome

@@ -19,9 +19,10 @@ use axum::{Json, Router};
 use protocol::event::MemberView;
 use protocol::hash::PrefixHash;
 use protocol::id::{NodeId, SessionId, TenantId};
-use protocol::kv::{Blocks, Done, Order, PIN_MAX, Row, Tombstone};
+use protocol::kv::{Blocks, BucketReport, Call, Done, Order, PIN_MAX, Reply, Row, Tombstone};
 use protocol::time::Span;
-use std::collections::BTreeMap;
+use protocol::wire::handshake::VERSION_6;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) struct BlockRoutes {
@@ -142,11 +143,30 @@ impl BlockRoutes {
         })
     }
 
+    /// What this node, and each member that has all purges, says of its bucket.
+    async fn buckets(&self, answers: &Answers<()>) -> Vec<Result<BucketReport, String>> {
+        let peers = &self.orders.peers;
+        let can_tell = |(member, answer): &&(NodeId, Result<(), String>)| {
+            answer.is_ok()
+                && peers.members.view_of(member, |view| view.version).flatten() > Some(VERSION_6)
+        };
+        let ask = async |member| match peers.call(member, &Call::Bucket).await {
+            Ok(Reply::Bucket(report)) => report.map(Ok),
+            Ok(_) => None,
+            Err(why) => Some(Err(format!("{} does not tell of its bucket: {why}", member.short()))),
+        };
+        let theirs = answers.iter().filter(can_tell).map(|(member, _)| ask(*member));
+        let own = async { Some(Ok(self.bucket.as_ref()?.report().await)) };
+        let (own, theirs) = tokio::join!(own, futures::future::join_all(theirs));
+        theirs.into_iter().chain([own]).flatten().collect()
+    }
+
     /// `answers` are those of the other members to the latest exchange of purges.
     fn receipt(
         &self,
         tombstone: &Tombstone,
         answers: &Answers<()>,
+        buckets: &[Result<BucketReport, String>],
         confirms: impl Fn(&NodeId, bool) -> bool,
     ) -> Receipt {
         let (confirmed, open): (Vec<_>, Vec<_>) =
@@ -155,14 +175,21 @@ impl BlockRoutes {
             .into_iter()
             .chain(confirmed.into_iter().map(|it| &it.0));
         let confirmed = confirmed.map(NodeId::to_string).collect();
+        let is_swept =
+            buckets.iter().all(|it| it.as_ref().is_ok_and(|it| !it.open.contains(&tombstone.id)));
+        let warnings = buckets.iter().flat_map(|report| match report {
+            Ok(report) => &report.warnings,
+            Err(why) => std::slice::from_ref(why),
+        });
         Receipt {
             purge: tombstone.into(),
             confirmed,
             pending: Pending::of(open),
-            bucket: self.bucket.as_ref().map(|it| {
-                if it.has_confirmed(tombstone.id) { "confirmed" } else { "pending" }.into()
-            }),
-            warnings: self.bucket.iter().flat_map(|it| it.store.warnings()).collect(),
+            bucket: buckets
+                .iter()
+                .any(Result::is_ok)
+                .then(|| if is_swept { "confirmed" } else { "pending" }.into()),
+            warnings: warnings.collect::<BTreeSet<_>>().into_iter().cloned().collect(),
             ..Receipt::default()
         }
     }
@@ -231,8 +258,9 @@ async fn purge(State(parts): Parts, uri: Uri, Json(which): Json<Which>) -> Answe
     let unknown = parts.unknown_tenant(&tombstone.blocks).await;
     let removed = parts.tables.purge(tombstone.clone()).await.map_err(failed)?;
     parts.bucket.iter().for_each(|bucket| bucket.purged.notify_one());
-    let receipt =
-        parts.receipt(&tombstone, &parts.tables.share_with_all().await, |_, answered| answered);
+    let answers = parts.tables.share_with_all().await;
+    let buckets = parts.buckets(&answers).await;
+    let receipt = parts.receipt(&tombstone, &answers, &buckets, |_, answered| answered);
     let receipt = Receipt {
         blocks_here: Some(removed),
         guest_engines: Some(parts.guest_engines()),
@@ -247,8 +275,9 @@ async fn purge(State(parts): Parts, uri: Uri, Json(which): Json<Which>) -> Answe
 /// The receipts of the last thousand purges, as they stand now.
 async fn purges(State(parts): Parts) -> Json<Receipts> {
     let answers = parts.tables.share_with_all().await;
+    let buckets = parts.buckets(&answers).await;
     let receipt = |(tombstone, confirmed): &(Tombstone, Vec<NodeId>)| {
-        parts.receipt(tombstone, &answers, |member, _| confirmed.contains(member))
+        parts.receipt(tombstone, &answers, &buckets, |member, _| confirmed.contains(member))
     };
     Json(Receipts {
         purges: parts

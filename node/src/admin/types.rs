@@ -345,7 +345,7 @@ responses! {
         blocks_here: Option<u64>,
         confirmed: Vec<String>,
         pending: Vec<Pending>,
-        /// `pending` until a sweep has left none of its objects, then `confirmed`.
+        /// `pending` until no member's bucket has any of its objects, then `confirmed`.
         #[serde(skip_serializing_if = "Option::is_none")]
         bucket: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]

@@ -6,11 +6,13 @@ use crate::database::{get, put};
 use crate::events::{Event, Events};
 use crate::table_store::TableStore;
 use common::CliError;
+use kvstore::{Sweep, Sweeps};
 use parking_lot::Mutex;
 use protocol::block::{BlockKey, SignedDigest};
 use protocol::disk::DiskBlock;
+use protocol::kv::BucketReport;
 use protocol::op::{FetchOp, Fetched};
-use protocol::time::Span;
+use protocol::time::{Span, Time};
 use protocol::trust::UnixTime;
 use router::BucketPrice;
 use std::sync::Arc;
@@ -19,14 +21,23 @@ use std::time::{Duration, Instant};
 use tiers::Records;
 use tokio::sync::{Notify, mpsc};
 
-/// A member sweeps if none has begun to for so long. Each looks after a random pause of up to `LOOK_EVERY`.
-const SWEEP_AFTER: Duration = Duration::from_secs(50 * 60);
-const LOOK_EVERY: Duration = Duration::from_secs(10 * 60);
-/// Pause before the first look, and after a sweep that failed or followed a purge.
-const SWEEP_AGAIN: Duration = Duration::from_secs(30);
 /// After a purge, nodes write the blocks again that have passed to another session. A sweep at the same time
 /// could read the old object and delete the new one.
 const REWRITE_WITHIN: Duration = Duration::from_secs(5);
+/// Longest wait for the bucket when a receipt is made.
+const REPORT_WITHIN: Duration = Duration::from_secs(2);
+/// Between two plans, and up to a fifth more, so that members do not look at the same moment.
+const PLAN_EVERY: Duration = Duration::from_secs(10);
+
+/// All purges at a moment when the objects of some may be left.
+#[derive(Clone, Copy)]
+struct Open {
+    count: u64,
+    /// The XOR of their ids.
+    ids: u128,
+    /// Of the newest.
+    age: Span,
+}
 
 #[derive(Clone)]
 struct Cluster {
@@ -100,8 +111,7 @@ impl Bucket {
     /// `compute` them.
     pub(crate) async fn probe(&self, keys: &[BlockKey], bytes: u64, compute: Span) -> usize {
         let within = self.price.lock().search_time(bytes, compute);
-        let Some(within) = within.filter(|_| !keys.is_empty() && self.store.failure().is_none())
-        else {
+        let Some(within) = within.filter(|_| !keys.is_empty() && self.store.is_readable()) else {
             return 0;
         };
         let (found, latency) = self.store.search(keys, Duration::from_nanos(within.0)).await;
@@ -123,14 +133,31 @@ impl Bucket {
         }
     }
 
-    /// Whether the objects of this purge are known to be gone.
-    pub(crate) fn has_confirmed(&self, purge: u128) -> bool {
-        self.cluster
-            .purges
-            .purges()
-            .after(self.swept.load(Ordering::Relaxed))
-            .iter()
-            .all(|it| it.id != purge)
+    /// The purges whose objects may be left, and what is wrong with the bucket.
+    pub(crate) async fn report(&self) -> BucketReport {
+        let _ = tokio::time::timeout(REPORT_WITHIN, self.look()).await;
+        let swept = self.swept.load(Ordering::Relaxed);
+        let open = self.cluster.purges.purges().after(swept).iter().map(|it| it.id).collect();
+        BucketReport { open, warnings: self.store.warnings() }
+    }
+
+    /// The purges so far, unless this member or another has swept them out.
+    async fn look(&self) -> Option<Open> {
+        let open = {
+            let purges = self.cluster.purges.purges();
+            let unswept = purges.after(self.swept.load(Ordering::Relaxed));
+            let newest = unswept.iter().map(|it| it.unix).max()?;
+            Open {
+                count: purges.count(),
+                ids: purges.after(0).iter().fold(0, |ids, it| ids ^ it.id),
+                age: Span::secs(Clock::unix().0.saturating_sub(newest)),
+            }
+        };
+        if self.store.is_rid_of(open.ids).await {
+            self.confirm(open.count);
+            return None;
+        }
+        Some(open)
     }
 
     pub(crate) async fn watch(self: Arc<Self>) {
@@ -139,43 +166,38 @@ impl Bucket {
 
     /// Sweeps after each purge that is ordered here, and when it is this member's turn.
     pub(crate) async fn sweep(self: Arc<Self>) {
-        // A purge may have been ordered just before a restart.
-        let (mut pause, mut owed) =
-            (SWEEP_AGAIN, self.cluster.purges.purge_count() > self.swept.load(Ordering::Relaxed));
+        let owed = self.cluster.purges.purge_count() > self.swept.load(Ordering::Relaxed);
+        let (mut sweeps, began) = (Sweeps::new(owed), Instant::now());
+        let now = || Time::ZERO + span(began.elapsed());
         loop {
+            let [jitter, random] = common::entropy().unwrap_or([u8::MAX; 2]);
+            let pause = PLAN_EVERY + PLAN_EVERY / 5 * u32::from(jitter) / 255;
             let ordered = tokio::time::timeout(pause, self.purged.notified()).await.is_ok();
             if ordered {
                 tokio::time::sleep(REWRITE_WITHIN).await;
             }
-            let (tombstones, ids) = {
-                let purges = self.cluster.purges.purges();
-                (purges.count(), purges.after(0).iter().fold(0, |ids, it| ids ^ it.id))
-            };
-            let mut open = tombstones > self.swept.load(Ordering::Relaxed);
-            if open && !ordered && self.store.is_rid_of(ids).await {
-                self.confirm(tombstones);
-                open = false;
+            let open = self.look().await;
+            match sweeps.plan(now(), ordered, open.map(|it| it.age), random) {
+                Sweep::Now => {}
+                Sweep::Unless(within)
+                    if self.store.is_sweep_due(Duration::from_nanos(within.0)).await => {}
+                Sweep::Unless(_) | Sweep::NotNow => continue,
             }
-            if ordered || owed || self.store.is_sweep_due(SWEEP_AFTER).await {
-                // A write that was under way at a purge may land after the first sweep.
-                owed = !self.store.sweep(open).await || ordered;
-                if open && !owed {
-                    self.store.note_rid_of(ids).await;
-                    self.confirm(tombstones);
-                }
+            let is_whole = self.store.sweep(open.is_some()).await;
+            if sweeps.ended(now(), ordered, is_whole)
+                && let Some(open) = open
+            {
+                self.store.note_rid_of(open.ids).await;
+                self.confirm(open.count);
             }
-            let [random] = common::entropy().unwrap_or([u8::MAX]);
-            pause = if owed {
-                SWEEP_AGAIN
-            } else {
-                SWEEP_AGAIN.max(LOOK_EVERY * u32::from(random) / 255)
-            };
         }
     }
 
     fn confirm(&self, tombstones: u64) {
-        self.swept.store(tombstones, Ordering::Relaxed);
-        let _ = tokio::task::block_in_place(|| put(&self.records, "bucket", b"swept", &tombstones));
-        self.events.publish(Event::BucketSwept { tombstones });
+        if self.swept.fetch_max(tombstones, Ordering::Relaxed) < tombstones {
+            let _ =
+                tokio::task::block_in_place(|| put(&self.records, "bucket", b"swept", &tombstones));
+            self.events.publish(Event::BucketSwept { tombstones });
+        }
     }
 }

@@ -108,9 +108,9 @@ fn pinned(it: &Pinned) -> String {
 
 fn receipt(it: &Receipt) -> String {
     let confirmed: Vec<_> = it.confirmed.iter().map(|node| short(node)).collect();
-    let here = it
-        .blocks_here
-        .map(|blocks| format!("\nremoved on the node that was asked: {blocks} blocks"));
+    let here = it.blocks_here.map(|blocks| {
+        format!("\nremoved on the node that was asked: {blocks} blocks, counted in each tier")
+    });
     let bucket = it.bucket.iter().map(|state| format!("\nbucket: {state}"));
     let notes = bucket.chain(it.not_covered.iter().map(|what| format!("\nnot covered: {what}")));
     let notes = notes.chain(it.warnings.iter().map(|what| format!("\nwarning: {what}")));

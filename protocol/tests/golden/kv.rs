@@ -73,6 +73,7 @@ pub(crate) fn cases() -> Vec<Case> {
         ("purges", Call::Purges(vec![tombstone.clone()], 2)),
         ("usage", Call::Usage(usage.clone(), Some((day, 20_801)))),
         ("tables", Call::Tables(exchange.clone())),
+        ("bucket", Call::Bucket),
     ];
     let replies = vec![
         ("done", Reply::Done(Done { blocks: 4, refused: 1, rows: vec![row] })),
@@ -80,6 +81,13 @@ pub(crate) fn cases() -> Vec<Case> {
         ("usage", Reply::Usage(usage)),
         ("failed", Reply::Failed("why".into())),
         ("tables", Reply::Tables(exchange)),
+        (
+            "bucket",
+            Reply::Bucket(Some(protocol::kv::BucketReport {
+                open: vec![7],
+                warnings: vec!["why".into()],
+            })),
+        ),
     ];
     let mut cases = vec![value("kv-tombstone", tombstone), value("table-entry", entry.clone())];
     cases.extend(crate::access::cases(entry));

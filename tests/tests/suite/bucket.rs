@@ -110,12 +110,14 @@ async fn so_do_blocks_on_an_s3_server_and_missing_rights_are_named() {
     let bench = Bench::new();
     let (_server, port) = minio(program.as_ref(), &bench).await;
     outlives_all_nodes_but_not_a_purge(&bench, &s3(port, "blocks", PASSWORD)).await;
-    for (bucket, password, cause) in
-        [("blocks", "wrong", "403"), ("absent", PASSWORD, "NoSuchBucket")]
-    {
+    for (bucket, password, cause) in [
+        ("blocks", "wrong", "; check the credentials"),
+        ("absent", PASSWORD, "; create the bucket"),
+    ] {
         let warning =
             goes_on_without(&cluster(&bench, "a", &s3(port, bucket, password)).await, 3).await;
-        assert!(warning.contains(cause) && !warning.contains(PASSWORD), "{warning}");
+        assert!(warning.contains(cause) && !warning.contains(['<', '>']), "{warning}");
+        assert!(!warning.contains(PASSWORD));
     }
 }
 
@@ -167,6 +169,23 @@ async fn a_purge_leaves_the_objects_that_another_session_sent_too() {
 }
 
 #[tokio::test]
+async fn a_receipt_waits_for_the_bucket_of_every_member() {
+    let bench = Bench::new();
+    let node = |name| storing(&format!("[bucket]\nurl = {:?}", bench.path(name)));
+    let cluster = Cluster::mixed(vec![node("used"), node("other"), storing("")]).await;
+    let here = json!({ "target": cluster.fleet.node(0).node_id() });
+    let blocks = cluster.turn(0, "s", &text(1, 1500), here).await.0 / 16;
+    counted(&cluster, "written", blocks).await;
+    assert_eq!(cluster.report(2, "blocks purge --session s")["bucket"], "pending");
+    eventually("the buckets confirm", async || {
+        let receipts = cluster.get(1, "/admin/v1/purges").await;
+        (receipts["purges"][0]["bucket"] == "confirmed").then_some(())
+    })
+    .await;
+    assert_eq!(objects(&bench.path("used")), [Path::new(""); 0]);
+}
+
+#[tokio::test]
 async fn old_objects_are_deleted_and_young_ones_stay() {
     let bench = Bench::new();
     let node = cluster(&bench, "a", &format!("url = {:?}", bench.path("bucket"))).await;
@@ -180,13 +199,18 @@ async fn old_objects_are_deleted_and_young_ones_stay() {
 }
 
 #[test]
-fn an_endpoint_that_cannot_work_is_refused_at_the_start() {
+fn a_url_or_endpoint_that_cannot_work_is_refused_at_the_start() {
     let bench = Bench::new();
-    for (wrong, words) in [("", "must begin with http"), ("http://me:hidden@", "has a password")] {
-        bench.file(
-            "node.toml",
-            format!("[bucket]\n{}", s3(1, "b", PASSWORD).replace("http://", wrong)),
-        );
+    for (right, wrong, words) in [
+        ("http://", "", "must begin with http"),
+        ("http://", "http://me:hidden@", "has a password"),
+        (":1", ":1/a b", "has a space"),
+        ("s3://", "s3:/", "a scheme and ://"),
+        ("s3://", "s3//", "a scheme and ://"),
+        ("s3://", "", "a scheme and ://"),
+    ] {
+        bench
+            .file("node.toml", format!("[bucket]\n{}", s3(1, "b", PASSWORD).replace(right, wrong)));
         let ended = bench.run(&format!(
             "start --engine mock --config node.toml --data-dir data {}",
             free_ports()

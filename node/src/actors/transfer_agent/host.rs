@@ -158,6 +158,10 @@ impl transfer::Host for Host {
             let reply = match call {
                 Call::Order(order) => orders.to(local.members.id, order).await.map(Reply::Done),
                 Call::Purges(..) | Call::Tables(_) => Ok(tables.answer(from, call).await),
+                Call::Bucket => Ok(Reply::Bucket(match &local.bucket {
+                    Some(bucket) => Some(bucket.report().await),
+                    None => None,
+                })),
                 Call::Usage(theirs, wanted) => {
                     Ok(Reply::Usage(usage.answer(&from, theirs, wanted)))
                 }

@@ -148,6 +148,17 @@ async fn a_purge_is_pending_while_deleting_is_denied_and_blocks_are_still_read()
 }
 
 #[tokio::test]
+async fn a_bucket_that_takes_no_writes_is_still_read() {
+    let Some(store) = Store::start().await else { return };
+    let prompt = text(1, 1500);
+    let blocks = written(&store.node().await, "s", &prompt).await;
+    store.refuse("PUT", "403 Forbidden", usize::MAX);
+    let node = store.node().await;
+    warns(&node, Some("no blocks are written: 403 Forbidden; allow")).await;
+    assert!(node.turn(0, "s", &prompt, json!({})).await.1 >= (blocks - 1) * 16);
+}
+
+#[tokio::test]
 async fn a_bucket_that_keeps_versions_is_named() {
     let Some(store) = Store::start().await else { return };
     let Some(curl) = skip::unless_program("curl") else { return };
