@@ -16,7 +16,11 @@ fn engine(engine: &Engine) -> Vec<Check> {
     let mut found = version
         .map_or(engine.state.clone(), |version| format!("version {version}, {}", engine.state));
     found.extend(engine.copier().map(|copier| format!(", {copier}")));
-    let remedy = engine.last_failure.as_deref().unwrap_or("run this again when it is up");
+    let failure = engine.last_failure.as_deref().filter(|_| engine.state != "up");
+    let remedy = "see the node's log, and run this again when it is up";
+    let (cause, remedy) =
+        failure.map_or(("", remedy), |it| it.rsplit_once("; ").unwrap_or((it, remedy)));
+    found.extend(failure.map(|_| format!(": {cause}")));
     let own = Check::fine(&name, found).unless(engine.state != "up", remedy);
     [own]
         .into_iter()

@@ -73,8 +73,7 @@ fn overview(status: &Status) -> Vec<String> {
     lines.extend(block_paths(status));
     for engine in &status.engines {
         let (name, deaths) = (&engine.name, engine.deaths);
-        let state =
-            if engine.state == "down" { "down, and being restarted" } else { &engine.state };
+        let state = if engine.state == "down" { "down, and being retried" } else { &engine.state };
         let failure =
             |why| format!("engine {name} here: {state}; deaths: {deaths}; last failure: {why}");
         lines.extend(engine.last_failure.iter().map(failure));

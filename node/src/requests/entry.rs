@@ -339,7 +339,7 @@ impl Asking {
                 }
                 Out::Late(target) => tracing::warn!(
                     peer = %target.node.short(),
-                    "a node answers much later than its reports imply, and gets fewer requests; check its load"
+                    "an engine answers much later than its reports imply, so others are preferred; check its machine's load"
                 ),
                 Out::HandoffFailed(peer) => {
                     self.placed.1 += &format!("; the handoff from {} failed", peer.short());

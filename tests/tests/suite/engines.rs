@@ -418,3 +418,16 @@ fn an_engine_that_does_not_start_is_explained_with_a_remedy() {
         );
     }
 }
+
+#[tokio::test]
+async fn an_answer_is_cut_at_its_limit_and_an_id_that_no_model_has_is_an_error() {
+    let cluster = Cluster::mixed(vec![node("sglang", "")]).await;
+    let mut call = cluster.call(0, "Hello");
+    call.max_tokens = 3;
+    fault(&cluster, 0, json!({"extra": 50})).await;
+    let cut = cluster.answer(&call).await;
+    assert_eq!((cut.completion_tokens, cut.token_ids.len()), (3, 3));
+    fault(&cluster, 0, json!({"shift": 99_000_000})).await;
+    let error = cluster.client.call(&call).await.error.unwrap();
+    assert!(error.to_string().contains("as a token"), "{error}");
+}

@@ -8,6 +8,7 @@ use futures::StreamExt;
 use load::client::{Call, Dialect, Outcome};
 use load::fleet::NodeOptions;
 use serde_json::{Value, json};
+use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -76,9 +77,12 @@ pub(crate) fn traces(pid: &Value) -> Vec<PathBuf> {
     for process in std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path()) {
         if read(&process, "status").contains(&format!("\nNSpgid:\t{pid}\n")) {
             let (maps, variables) = (read(&process, "maps"), read(&process, "environ"));
-            found.extend(
-                maps.split_whitespace().filter(|it| it.starts_with("/dev/shm/")).map(PathBuf::from),
-            );
+            // By inode, because a semaphore is mapped under another name.
+            let shared = maps.lines().filter(|it| it.contains(" /dev/shm/"));
+            let inodes: Vec<u64> =
+                shared.filter_map(|it| it.split(' ').nth(4)?.parse().ok()).collect();
+            let files = std::fs::read_dir("/dev/shm").unwrap().flatten();
+            found.extend(files.filter(|it| inodes.contains(&it.ino())).map(|it| it.path()));
             found.extend(
                 variables
                     .split('\0')

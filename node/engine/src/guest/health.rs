@@ -16,6 +16,8 @@ use tokio::time::sleep;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The same for a healthy one on another machine that gets messages, which may be a hosted service.
 const CHECK_HOSTED_EVERY: Duration = Duration::from_secs(15);
+/// Before a check whose connection was cut is repeated.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// A server that fails so many requests in a row gets a test request, whatever its health check says.
 const FAILURES_MAX: u32 = 3;
 /// Between two reports of load.
@@ -138,7 +140,13 @@ impl Shared {
     /// Asks the server how it is.
     pub(super) async fn check(&self) -> Health {
         let Server { endpoint, watch, model, .. } = &self.server;
-        let health = match endpoint.get(&watch.path).send().await {
+        let mut answer = endpoint.get(&watch.path).send().await;
+        // A server that is being killed cuts the connection, but so does one that closes an idle one.
+        if answer.as_ref().is_err_and(|error| !error.is_connect() && !error.is_timeout()) {
+            sleep(ASK_AGAIN_AFTER).await;
+            answer = endpoint.get(&watch.path).send().await;
+        }
+        let health = match answer {
             Ok(response) if !response.status().is_server_error() => {
                 if response.status().is_success()
                     && text(response).await.is_ok_and(|answer| watch.has_changed(&answer, model))

@@ -30,9 +30,11 @@ const BLOCKED_EVERY: Duration = Duration::from_millis(100);
 const MEASURED_TOKENS_MIN: u32 = 256;
 /// Longest wait for the body of an error.
 const ERROR_WITHIN: Duration = Duration::from_secs(10);
-
 /// A server that fails at every request says so within this time.
 const BLAME_WITHIN: Duration = Duration::from_secs(2);
+/// Far above any model's. The tokenizer's is no bound, because models pad theirs.
+const VOCABULARY_MAX: u32 = 1 << 24;
+
 /// A job while it counts in the engine's load.
 pub(super) struct Running {
     shared: Arc<Shared>,
@@ -302,6 +304,7 @@ impl Running {
                 |_| Trouble::Broke(Refusal::Failed("its blocks did not come in time".into()));
             let chunk = chunk.map_err(late)?.map_err(|error| Trouble::broke(&error))?;
             let read = reply.push(chunk.as_deref().unwrap_or(b"\n"), &*shared.server.dialect);
+            let is_cut = self.hold_to_limits(&mut reply)?;
             let (tokens, ended) = (std::mem::take(&mut reply.tokens), reply.has_ended());
             if std::mem::take(&mut reply.is_moving) || ended || !tokens.is_empty() {
                 shared.progress.store(true, Ordering::Relaxed);
@@ -312,10 +315,27 @@ impl Running {
             read.map_err(|error| self.trouble(error))?;
             // The server may know fewer stop tokens than the model's files name. If it has stopped
             // too, its usage follows.
-            if chunk.is_none() || stop.is_some() && !ended {
+            if chunk.is_none() || is_cut || stop.is_some() && !ended {
                 return self.finish(&reply, stop).await;
             }
         }
+    }
+
+    /// Refuses ids that no model has, and cuts an answer that is longer than was asked for. Returns whether it did so.
+    fn hold_to_limits(&self, reply: &mut Reply) -> Result<bool, Trouble> {
+        if let Some(Token(id)) = reply.tokens.iter().find(|it| it.0 >= VOCABULARY_MAX) {
+            let why =
+                format!("its server sent {id} as a token; check that --engine-url leads to it");
+            return Err(Trouble::Broke(Refusal::Failed(why)));
+        }
+        // Text is tokenised again here, perhaps into more tokens.
+        let room = self.max_tokens().saturating_sub(self.tokens) as usize;
+        let is_cut = self.shared.server.takes == Takes::Tokens && reply.tokens.len() > room;
+        if is_cut {
+            reply.tokens.truncate(room);
+            reply.reason = Some("length".into());
+        }
+        Ok(is_cut)
     }
 
     /// Passes on the tokens before the first stop token, and returns that.

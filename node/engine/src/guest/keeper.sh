@@ -15,10 +15,11 @@ wait_for_group() {
 
 members() { grep -lE "^NSpgid:.$group([^0-9]|$)" /proc/[0-9]*/status | cut -d / -f 3; }
 
-# SGLang never removes these files, and their names are random.
+# SGLang never removes its files of loads, and a killed Python leaves its semaphores. Their names are
+# random, and a semaphore is mapped under another, so they are noted by inode.
 note_shared_memory() {
     members | while read -r pid; do
-        grep -oE '/dev/shm/sglang_loads_[[:alnum:]_-]+\.shm$' "/proc/$pid/maps"
+        grep -E ' /dev/shm/(sglang_loads_|sem\.)' "/proc/$pid/maps" | cut -d ' ' -f 5
     done >>"$1/shared"
 }
 
@@ -34,6 +35,8 @@ if read -r group; then
     done
     wait_for_group 50
     kill -s KILL -- "-$group"
-    xargs -r rm -f -- <"$1/shared"
+    sort -u "$1/shared" | while read -r inode; do
+        find /dev/shm -maxdepth 1 -inum "$inode" \( -name 'sglang_loads_*' -o -name 'sem.mp-*' \) -delete
+    done
 fi
 rm -rf -- "$1"

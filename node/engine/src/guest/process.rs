@@ -76,7 +76,9 @@ fn level(line: &str) -> Option<Level> {
         "ERROR" | "CRITICAL" | "FATAL" | "Traceback" => Some(Level::ERROR),
         "WARNING" | "WARN" => Some(Level::WARN),
         "INFO" | "DEBUG" => Some(Level::INFO),
-        _ if word.ends_with("Error") || word == "error" => Some(Level::ERROR),
+        _ if word.ends_with("Error") || word == "error" && line.contains("error:") => {
+            Some(Level::ERROR)
+        }
         _ => None,
     })
 }
