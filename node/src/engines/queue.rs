@@ -4,11 +4,17 @@ use crate::clock::Clock;
 use parking_lot::{Mutex, MutexGuard};
 use protocol::id::RequestId;
 use protocol::machine::Machine;
+use protocol::time::{Span, Time};
 use router::admission::{self, Arrival, In};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use wiring::request::run;
+
+const OVERLOADED: &str =
+    "an engine is overloaded and refuses what would wait long; add nodes, or send less";
+/// How often that is logged while it lasts.
+const WARN_EVERY: Span = Span::secs(60);
 
 /// The queue in front of an engine. The machine has no timers and its steps are short, so it runs
 /// under a lock in its callers' tasks.
@@ -18,14 +24,19 @@ pub(crate) struct Queue(Arc<Mutex<State>>);
 struct State {
     machine: admission::Queue,
     clock: Clock,
+    warn_at: Time,
     /// Each has at most one admission and one preemption unread.
     attempts: BTreeMap<RequestId, mpsc::UnboundedSender<run::In>>,
 }
 
 impl State {
     fn handle(&mut self, input: In) {
-        let mut out = Vec::new();
-        self.machine.handle(self.clock.now(), input, &mut out);
+        let (mut out, now) = (Vec::new(), self.clock.now());
+        self.machine.handle(now, input, &mut out);
+        if now >= self.warn_at && self.machine.is_overloaded(now) {
+            tracing::warn!("{OVERLOADED}");
+            self.warn_at = now + WARN_EVERY;
+        }
         for effect in out {
             let (id, input) = run::In::from_queue(effect);
             // A caller that went away drops its ticket, which tells the machine.
@@ -48,7 +59,7 @@ impl Drop for Ticket {
 impl Queue {
     pub(crate) fn new(config: admission::Config, clock: Clock) -> Self {
         let (machine, attempts) = (admission::Queue::new(config), BTreeMap::new());
-        Self(Arc::new(Mutex::new(State { machine, clock, attempts })))
+        Self(Arc::new(Mutex::new(State { machine, clock, warn_at: Time::ZERO, attempts })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -73,9 +84,7 @@ impl Queue {
     pub(crate) fn warning(&self) -> Option<&'static str> {
         let State { machine, clock, .. } = &*self.lock();
         if machine.is_overloaded(clock.now()) {
-            Some(
-                "an engine is overloaded and refuses what would wait long; add nodes, or send less",
-            )
+            Some(OVERLOADED)
         } else {
             (machine.stats().held > 0).then_some(
                 "an engine's conversations evict each other, so uncached ones wait; add nodes, DRAM or NVMe",

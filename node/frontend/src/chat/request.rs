@@ -57,6 +57,7 @@ struct ChatRequest {
 struct ChatMessage {
     role: String,
     name: Option<IgnoredAny>,
+    audio: Option<IgnoredAny>,
     content: Option<Content>,
     refusal: Option<String>,
     tool_calls: Option<Vec<ChatCall>>,
@@ -275,6 +276,7 @@ fn read_message(
     if message.name.is_some() && !matches!(message.role.as_str(), "tool" | "function") {
         ignored.push(Outcome::unused("messages[].name"));
     }
+    ignored.extend(message.audio.map(|_| Outcome::unused("messages[].audio")));
     let role = match message.role.as_str() {
         "assistant" => {
             let reasoning = message.reasoning_content.or(match message.reasoning {
