@@ -223,9 +223,13 @@ impl Accounting {
         *node == self.peers.members.id || self.peers.uncallable(node).is_some()
     }
 
-    fn save(&self) -> Option<u32> {
+    /// Not by `block_in_place`, which moves a worker to another thread, and so in time spreads the node's memory
+    /// over the heaps of all threads.
+    async fn save(self: &Arc<Self>) -> Option<u32> {
         self.ledger.forget_before(today().saturating_sub(self.config.load().audit.usage_days));
-        tokio::task::block_in_place(|| self.ledger.save(&self.records, |node| self.keeps(node)))
+        let this = self.clone();
+        let save = move || this.ledger.save(&this.records, |node| this.keeps(node));
+        tokio::task::spawn_blocking(save).await.ok()?
     }
 
     fn knows_models(&self, member: &NodeId) -> bool {
@@ -254,8 +258,8 @@ impl Accounting {
     }
 
     /// Saves and copies the last counts of a node that stops.
-    pub(crate) async fn hand_over(&self) {
-        self.save();
+    pub(crate) async fn hand_over(self: &Arc<Self>) {
+        self.save().await;
         // What it holds of others must not leave with it.
         let leaves = self.peers.members.leaves.load(std::sync::atomic::Ordering::Relaxed);
         let (from, within) = if leaves { (0, 30) } else { (today().saturating_sub(1), 1) };
@@ -272,7 +276,7 @@ impl Accounting {
         let mut before = Vec::new();
         loop {
             tokio::time::sleep(KEEP_EVERY).await;
-            let (changed, next) = (self.save(), self.successors());
+            let (changed, next) = (self.save().await, self.successors());
             // The rows of a member that has stopped have lost a copy.
             let none_stopped =
                 std::mem::replace(&mut before, next.clone()).iter().all(|it| next.contains(it));

@@ -15,8 +15,9 @@ use protocol::time::Span;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::Read;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Bytes of one record; a response may need several.
 const PART: usize = 256 << 10;
@@ -336,13 +337,18 @@ async fn copied(
     Ok(items)
 }
 
-/// Runs `work` where it holds nobody up: a response may be large.
+/// Runs `work` where it holds nobody up: a response may be large. More threads than cores would be no quicker, and
+/// each would keep memory of its own for good.
 async fn apart<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
+    static CORES: LazyLock<Semaphore> = LazyLock::new(|| {
+        Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from))
+    });
+    let core = CORES.acquire().await;
     let failed =
         |_| ApiError::new(Kind::Failed, "processing a stored response failed unexpectedly");
-    tokio::task::spawn_blocking(work).await.map_err(failed)
+    Ok(tokio::task::spawn_blocking(move || (work(), core)).await.map_err(failed)?.0)
 }
 
 impl Record {

@@ -13,6 +13,10 @@ use protocol::id::{Incarnation, NodeId};
 use protocol::sign::{Keypair, Signature};
 use std::collections::{BTreeMap, VecDeque};
 
+/// Bytes of batches that are kept however little is held. Beyond them, the history is at most twice as large as the set,
+/// because a peer that has missed more is caught up sooner by a snapshot.
+const HISTORY_LEAST: usize = 8 << 20;
+
 type Key = (Holder, StorageId, PrefixHash);
 
 /// A held entry: its prefix's length, and its place in the order of arrival, so that chains
@@ -159,6 +163,7 @@ impl OwnLog {
             self.head_link = batch.link();
             self.head_digest = digest;
             self.ring.push(batch.clone());
+            self.ring.shrink_to(HISTORY_LEAST.max(2 * self.held.len() * size_of::<PrefixHash>()));
             made.push(batch);
         }
         made

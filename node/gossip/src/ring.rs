@@ -37,7 +37,12 @@ impl Ring {
         }
         self.bytes += weight(&batch);
         self.batches.push_back(batch);
-        while self.batches.len() > self.keep.count || self.bytes > self.keep.bytes {
+        self.shrink_to(self.keep.bytes);
+    }
+
+    /// Drops the oldest batches beyond its count and these bytes.
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+        while self.batches.len() > self.keep.count || self.bytes > bytes {
             let Some(old) = self.batches.pop_front() else {
                 break;
             };

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tables::Batch;
 use tiers::nvme::NvmeTier;
+use tokio::task::spawn_blocking;
 
 /// Polling interval for the writes to NVMe.
 const POLL: Duration = Duration::from_millis(500);
@@ -49,8 +50,10 @@ impl Purges {
     pub(crate) async fn store(&self, batch: Batch) -> Result<u64, String> {
         let Self { log, applying, block_manager, events, keepers } = self;
         let _one = applying.lock().await;
-        tokio::task::block_in_place(|| log.append(&batch))
-            .map_err(|error| error.message().to_owned())?;
+        let store = log.clone();
+        let stored = spawn_blocking(move || store.append(&batch).map(|()| batch)).await;
+        let stored = stored.map_err(CliError::bug).flatten();
+        let batch = stored.map_err(|error| error.message().to_owned())?;
         if batch.tombstones.is_empty() {
             return Ok(0);
         }
@@ -85,8 +88,9 @@ impl Purges {
     /// Records that the first `count` purges are applied to all NVMe tiers; false if that fails for one.
     pub(crate) async fn note_applied(&self, count: u64) -> bool {
         let tiers = self.block_manager.disks().await;
-        let noted = || tiers.iter().filter(|tier| self.log.note_applied(tier, count)).count();
-        count == 0 || tokio::task::block_in_place(noted) == tiers.len()
+        let log = self.log.clone();
+        let failed = move || tiers.iter().filter(|tier| !log.note_applied(tier, count)).count();
+        count == 0 || spawn_blocking(failed).await.is_ok_and(|failed| failed == 0)
     }
 
     /// A tombstone is applied to NVMe at every start, until the writes that were under way beside it have

@@ -141,3 +141,19 @@ proptest! {
         prop_assert_eq!((cut.watermark, cut.digest), own.head());
     }
 }
+
+#[test]
+fn the_history_of_a_small_set_stops_growing() {
+    let keep = Keep { count: usize::MAX, bytes: usize::MAX };
+    let mut log = OwnLog::new(Keypair::from_seed(&[3; 32]), LIFE, keep);
+    let mut told = 0;
+    while told < HISTORY_LEAST * 5 / 4 {
+        for change in [stored, removed] {
+            (1..=4096).for_each(|n| assert!(log.event(&change(u128::MAX - u128::from(n), n * 64))));
+        }
+        told += log.flush().iter().map(crate::ring::weight).sum::<usize>();
+    }
+    let head = log.head().0;
+    assert!(log.ring().range(Seq(1), head).is_none());
+    assert!(log.ring().range(Seq(head.0 / 2), head).is_some());
+}

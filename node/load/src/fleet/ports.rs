@@ -1,7 +1,9 @@
 //! Free loopback ports.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::ops::Range;
 
 /// Ports of one node.
 #[derive(Debug, Clone, Copy)]
@@ -12,26 +14,22 @@ pub(super) struct Ports {
     pub(super) cluster: u16,
 }
 
-/// Candidates for the cluster port before giving up: the system offers ports free for TCP, and
-/// one that is taken for UDP is rare.
-const TRIES: usize = 32;
+/// Below the ports that Linux gives to outgoing connections, one of which would otherwise take a node's port while
+/// that node restarts.
+const RANGE: Range<u16> = 15_000..32_000;
+const TRIES: u32 = 64;
 
 /// Picks ports that are free now. Another process may take them before the node binds them: the
 /// caller starts again with new ones then.
 pub(super) fn pick() -> io::Result<Ports> {
-    let http = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    for _ in 0..TRIES {
-        let cluster = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let port = cluster.local_addr()?.port();
-        let Some(next) = port.checked_add(1) else { continue };
-        if UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
-            && TcpListener::bind((Ipv4Addr::LOCALHOST, next)).is_ok()
-        {
-            return Ok(Ports { http: http.local_addr()?.port(), cluster: port });
-        }
-    }
-    Err(io::Error::new(
-        io::ErrorKind::AddrInUse,
-        "no two consecutive ports are free for both TCP and UDP",
-    ))
+    let (random, at) = (RandomState::new(), |port| (Ipv4Addr::LOCALHOST, port));
+    let is_free = |port: &u16| {
+        UdpSocket::bind(at(*port)).is_ok()
+            && (*port..port + 3).all(|port| TcpListener::bind(at(port)).is_ok())
+    };
+    let candidate = |nth| RANGE.start + (random.hash_one(nth) % RANGE.len() as u64) as u16;
+    let cluster = (0..TRIES).map(candidate).find(is_free).ok_or_else(|| {
+        io::Error::new(io::ErrorKind::AddrInUse, "no three consecutive ports are free")
+    })?;
+    Ok(Ports { http: cluster + 2, cluster })
 }

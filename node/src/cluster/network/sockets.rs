@@ -41,6 +41,7 @@ pub(super) fn pipe_address() -> Multiaddr {
 fn socket(addr: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_nodelay(true)?;
+    socket.set_reuseaddr(true)?;
     let options = SockRef::from(&socket);
     options.set_tcp_user_timeout(Some(DEAD_AFTER))?;
     // Otherwise a peer's dead connections would be found one after another, as each gets its turn.
@@ -52,7 +53,6 @@ fn socket(addr: SocketAddr) -> io::Result<TcpSocket> {
 
 fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = socket(addr)?;
-    socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
     socket.listen(1024)
 }
