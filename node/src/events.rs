@@ -95,6 +95,7 @@ pub(crate) enum Access {
     KeyAdded { key: String, role: &'static str, tenant: Option<TenantId> },
     KeyRevoked { key: String },
     TenantSet { tenant: TenantId, settings: BTreeMap<&'static str, Option<i64>> },
+    TenantBound { tenant: TenantId, sites: Vec<String> },
 }
 
 /// A request's claim on a range of its tokens.
@@ -165,6 +166,9 @@ impl Event {
             Order::Tenant(tenant, _, settings) => {
                 let settings = settings.iter().map(|(it, value)| (it.name(), *value)).collect();
                 Access::TenantSet { tenant: tenant.clone(), settings }
+            }
+            Order::Sites(tenant, _, sites) => {
+                Access::TenantBound { tenant: tenant.clone(), sites: sites.clone() }
             }
         };
         Some(Self::Access { by: by.to_string(), change })

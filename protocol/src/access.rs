@@ -34,6 +34,8 @@ pub enum Order {
     RevokeKey(Digest),
     /// Settings of a tenant; `None` clears one. The highest version of each wins, then the highest author.
     Tenant(TenantId, u64, Vec<(Setting, Option<i64>)>),
+    /// The sites that a tenant is bound to; none frees it. Versions count as above.
+    Sites(TenantId, u64, Vec<String>),
 }
 
 /// What is public of a join token.

@@ -23,6 +23,7 @@ pub mod op;
 pub mod plan;
 pub mod prompt;
 pub mod sign;
+pub mod site;
 pub mod state;
 pub mod tables;
 pub mod tenant;

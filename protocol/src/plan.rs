@@ -152,6 +152,9 @@ pub struct Needs {
     pub require: Vec<String>,
     /// Labels, each with the share by which it lowers a node's cost; a negative one raises it.
     pub prefer: BTreeMap<String, f64>,
+    /// The sites that its tenant is bound to, if any.
+    #[serde(skip)]
+    pub sites: Vec<String>,
 }
 
 impl Needs {

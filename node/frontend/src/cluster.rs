@@ -7,6 +7,7 @@ use protocol::hash::{ClientSalt, PrefixHash, RoutingKey};
 use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Blocks, Done, Order};
 use protocol::prompt::{Prompt, Refusal, StreamItem};
+use protocol::site::Home;
 use protocol::tenant::{Amounts, Standing};
 use protocol::time::Span;
 use std::sync::Arc;
@@ -50,6 +51,14 @@ pub trait Cluster: Send + Sync + 'static {
         tenant: &TenantId,
         client_salt: Option<&ClientSalt>,
     ) -> Option<RoutingKey>;
+
+    /// This node's site, if the tenant is bound to sites.
+    ///
+    /// # Errors
+    /// Says that this node is in none of them.
+    fn home(&self, _tenant: &TenantId) -> Result<Option<Home>, String> {
+        Ok(None)
+    }
 
     /// Counts a request against its tenant's quotas, unless one of them refuses it.
     fn count(&self, _tenant: &TenantId, _quotas: Amounts<Option<u64>>) -> Counted {

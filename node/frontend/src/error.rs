@@ -46,6 +46,8 @@ pub(crate) enum Kind {
     },
     /// No key, or none that is good.
     Unauthorised,
+    /// The tenant is bound to other sites.
+    WrongSite,
     /// The tenant has asked for more than its quota.
     RateLimited,
     /// No room now.
@@ -143,6 +145,7 @@ impl ApiError {
             (Kind::TooLarge, _) => StatusCode::PAYLOAD_TOO_LARGE,
             (Kind::Late, _) => StatusCode::REQUEST_TIMEOUT,
             (Kind::Unauthorised, _) => StatusCode::UNAUTHORIZED,
+            (Kind::WrongSite, _) => StatusCode::FORBIDDEN,
             (Kind::RateLimited, _) => StatusCode::TOO_MANY_REQUESTS,
             (Kind::Busy, Dialect::Anthropic) => overloaded,
             (Kind::Busy, Dialect::OpenAi) | (Kind::NoTarget | Kind::Lost, _) => {
@@ -176,6 +179,7 @@ impl ApiError {
             Kind::NoMethod => ("invalid_request_error", Some("method_not_allowed")),
             Kind::TooLong { .. } => ("invalid_request_error", Some("context_length_exceeded")),
             Kind::Unauthorised => ("invalid_request_error", Some("invalid_api_key")),
+            Kind::WrongSite => ("invalid_request_error", Some("wrong_site")),
             Kind::RateLimited => ("rate_limit_error", Some("rate_limit_exceeded")),
             Kind::Busy => ("overloaded_error", Some("overloaded")),
             Kind::NoTarget => ("server_error", Some("no_target")),
@@ -197,6 +201,7 @@ impl ApiError {
             Kind::TooLarge => "request_too_large",
             Kind::Late => "timeout_error",
             Kind::Unauthorised => "authentication_error",
+            Kind::WrongSite => "permission_error",
             Kind::RateLimited => "rate_limit_error",
             Kind::Busy | Kind::NoTarget | Kind::Lost => "overloaded_error",
             // Within a stream this is the type that clients take as "try again".

@@ -11,6 +11,8 @@ use crate::seal::Seal;
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
 use futures::{StreamExt, TryStreamExt};
+use protocol::id::RequestId;
+use protocol::site::Home;
 use protocol::time::Span;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -122,7 +124,13 @@ impl Keeper {
         };
         let [a, b, c, d, ..] = half("");
         let group = u32::from_le_bytes([a, b, c, d]);
-        RecordName { place: half(id), name: half(&format!("{id}/{part}")), group }
+        let request = id.strip_prefix("resp_").and_then(|it| u128::from_str_radix(it, 16).ok());
+        let home = request.map(RequestId).and_then(Home::of_request);
+        RecordName {
+            place: home.map_or(half(id), |home| home.place(half(id))),
+            name: half(&format!("{id}/{part}")),
+            group,
+        }
     }
 
     /// Keeps a response. This goes on when the client leaves: parts without their first would only

@@ -135,6 +135,7 @@ impl Ring {
             key,
             models: models.to_vec(),
             priority,
+            home: None,
             ceiling: self.ceiling(id, priority),
             quotas: Setting::QUOTAS.map(|quota| self.setting(id, quota).map(|it| it as u64)),
             limit: self.file.as_ref().and_then(|file| file.tenants.get(id)?.1.clone()),

@@ -42,6 +42,7 @@ use protocol::hash::{ClientSalt, RoutingKey};
 use protocol::id::{RequestId, TenantId};
 use protocol::kv::{Blocks, Order};
 use protocol::prompt::Refusal;
+use protocol::site::Home;
 use protocol::trust::UnixTime;
 use serde_json::{Value, json};
 use speech::{Endpoint, Speech, Style};
@@ -229,9 +230,11 @@ async fn serve(
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    let id = app.request();
+    let caller = app.admit(&headers);
+    let id = Home::request(caller.as_ref().ok().and_then(|it| it.home), app.cluster.fresh_id());
     let mut counted = Counted::default();
-    let answer = app.generate(endpoint, &id, &headers, body, &mut counted).await;
+    let answer =
+        async { app.generate(endpoint, (&id, caller?), &headers, body, &mut counted).await }.await;
     let refuse = |error: ApiError| {
         error.about(endpoint.prompt_field()).response(endpoint.dialect(), &id.to_string())
     };
@@ -288,7 +291,10 @@ impl App {
     }
 
     fn admit(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
-        self.keys.admit(headers, UnixTime(self.cluster.now_unix()))
+        let mut caller = self.keys.admit(headers, UnixTime(self.cluster.now_unix()))?;
+        caller.home =
+            self.cluster.home(&caller.id).map_err(|why| ApiError::new(Kind::WrongSite, why))?;
+        Ok(caller)
     }
 
     /// Drops the text that a purge is about. The caches of bodies and tokens do not know whose it is.
@@ -353,12 +359,12 @@ impl App {
     async fn generate(
         self: &Arc<Self>,
         endpoint: Endpoint,
-        id: &RequestId,
+        (id, caller): (&RequestId, Caller),
         headers: &HeaderMap,
         body: Body,
         counted: &mut Counted,
     ) -> Result<Response, ApiError> {
-        let (arrived, tenant) = (Instant::now(), Arc::new(self.admit(headers)?));
+        let (arrived, tenant) = (Instant::now(), Arc::new(caller));
         let (body, held) = body::read(headers, body, &self.limits, &self.receiving).await?;
         let keeper = self.keeper(&tenant.id);
         let (wanted, body) = self.wanted(endpoint, body).await?;

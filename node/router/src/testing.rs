@@ -204,6 +204,7 @@ pub(crate) fn query(prompt: &[PrefixHash], tokens: u32) -> Query<'_> {
         refuse: false,
         require: Vec::new(),
         prefer: BTreeMap::new(),
+        sites: Vec::new(),
     };
     Query {
         routing: ROUTING,

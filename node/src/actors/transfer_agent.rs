@@ -10,6 +10,7 @@ use fetches::Fetches;
 use host::Services;
 use protocol::event::MemberState;
 use protocol::id::NodeId;
+use protocol::kv::BUCKET;
 use protocol::op::FetchOp;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use std::sync::Arc;
@@ -28,10 +29,12 @@ impl State {
     fn fetch(&mut self, op: FetchOp) {
         let (requests, local) = (&self.services.requests, &self.services.requests.local);
         let pool = op.blocks.first().and_then(|(key, _)| local.pools.get(key.storage));
-        let bucket = local.bucket.clone().filter(|_| op.from == protocol::kv::BUCKET);
+        let bucket = local.bucket.clone().filter(|_| op.from == BUCKET);
         let (peers, tables, deadline) =
             (self.peers.clone(), requests.tables.clone(), local.clock.instant(op.deadline));
-        self.fetches.start(op, move |op, progress| async move {
+        let context = local.context.clone();
+        let admits = move |claims: &[_]| context.may_hold_block(&context.me, claims);
+        self.fetches.start(op, admits, move |op, progress| async move {
             let Some(pool) = pool else { return };
             if let Some(bucket) = bucket {
                 return bucket.fetch(&op, &pool, deadline, &progress).await;
@@ -49,7 +52,12 @@ impl State {
     /// The block manager bounds the number of uploads. They go on while the node stops, which waits for them.
     fn upload(&self, upload: kvstore::Upload) {
         let local = &self.services.requests.local;
-        let target = local.bucket.clone().zip(local.pools.get(upload.block.key.storage));
+        // A bucket is in no site.
+        let bucket = local
+            .bucket
+            .clone()
+            .filter(|_| local.context.may_hold_block(&BUCKET, &upload.block.claims));
+        let target = bucket.zip(local.pools.get(upload.block.key.storage));
         let block_manager = local.block_manager.clone();
         tokio::spawn(async move {
             let op = upload.op;

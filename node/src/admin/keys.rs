@@ -15,6 +15,7 @@ use axum::{Json, Router};
 use common::files::unquote;
 use protocol::access::{ApiKey, Digest, Role, key_digest, key_id};
 use protocol::id::TenantId;
+use protocol::site::check_sites;
 use protocol::tenant::{Setting, check_name};
 use protocol::trust::UnixTime;
 use std::collections::BTreeMap;
@@ -174,7 +175,7 @@ async fn list(State(parts): Parts) -> Answer<KeyList> {
 
 async fn set(
     State(parts): Parts,
-    Json(TenantRequest { name, settings }): Json<TenantRequest>,
+    Json(TenantRequest { name, sites, settings }): Json<TenantRequest>,
 ) -> Answer<Changed> {
     let setting = |(name, value): (String, Option<i64>)| {
         let found = Setting::ALL.iter().find(|it| it.1 == name).map(|it| (it.0, value));
@@ -186,14 +187,30 @@ async fn set(
         })
     };
     check_name(&name)?;
-    if settings.is_empty() {
+    check_sites(sites.as_deref().unwrap_or_default())?;
+    if settings.is_empty() && sites.is_none() {
         return Err("no setting is given; `dynamo-node tenants set --help` lists them".into());
     }
-    let settings = settings.into_iter().map(setting).collect::<Result<_, _>>()?;
+    let settings: Vec<_> = settings.into_iter().map(setting).collect::<Result<_, _>>()?;
     let tenant = TenantId(name.clone());
     let is_new = parts.tenants.keys.lacks(&tenant);
-    let Json(mut changed) =
-        change(&parts.tables, Command::Tenant(tenant, settings), Some(name.clone())).await?;
+    let is_empty = |site: &&String| {
+        parts.local.members.views.read().values().all(|view| view.contact.site != **site)
+    };
+    let empty = sites.iter().flatten().filter(is_empty);
+    let empty: Vec<_> =
+        empty.map(|site| format!("no member is in the site {site:?}; check the name")).collect();
+    let command = match sites {
+        None => Command::Tenant(tenant, settings),
+        Some(sites) => {
+            if !settings.is_empty() {
+                parts.tables.command(Command::Tenant(tenant.clone(), settings)).await?;
+            }
+            Command::Sites(tenant, sites)
+        }
+    };
+    let Json(mut changed) = change(&parts.tables, command, Some(name.clone())).await?;
+    changed.warnings.extend(empty);
     changed.warnings.extend(is_new.then(|| {
         format!("this tenant is new; give it a key with `dynamo-node keys add --tenant {name}`")
     }));
@@ -204,8 +221,10 @@ async fn tenants(State(parts): Parts) -> Json<TenantList> {
     let of_file =
         parts.tenants.keys.of_file().into_values().map(|tenant| (tenant, BTreeMap::new()));
     let all: BTreeMap<_, _> = of_file.chain(parts.tenants.settings.borrow().clone()).collect();
-    let rows = all.into_iter().map(|(TenantId(name), settings)| TenantRow {
-        name,
+    let bindings = parts.local.context.bindings.load();
+    let rows = all.into_iter().map(|(tenant, settings)| TenantRow {
+        sites: bindings.sites(&tenant).to_vec(),
+        name: tenant.0,
         settings: settings.into_iter().map(|(it, value)| (it.name().into(), value)).collect(),
     });
     Json(TenantList { tenants: rows.collect() })

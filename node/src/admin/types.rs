@@ -277,6 +277,8 @@ responses! {
 
     struct TenantRow {
         name: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        sites: Vec<String>,
         #[serde(flatten)]
         settings: BTreeMap<String, i64>,
     }
@@ -439,6 +441,9 @@ pub(crate) struct KeyRequest {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TenantRequest {
     pub(crate) name: String,
+    /// An empty list allows all sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sites: Option<Vec<String>>,
     /// `null` clears one.
     #[serde(flatten)]
     pub(crate) settings: BTreeMap<String, Option<i64>>,

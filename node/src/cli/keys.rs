@@ -53,6 +53,9 @@ pub(crate) enum Tenants {
     Set {
         /// The tenant; `local` in a cluster without keys.
         name: String,
+        /// Its prompts, blocks and stored responses stay in these sites.
+        #[arg(long, value_name = "SITE,…", value_delimiter = ',')]
+        sites: Option<Vec<String>>,
         #[command(flatten)]
         settings: SettingFlags,
         #[command(flatten)]
@@ -142,16 +145,20 @@ pub(crate) async fn keys(command: Keys) -> Result<(), CliError> {
 
 pub(crate) async fn tenants(command: Tenants) -> Result<(), CliError> {
     match command {
-        Tenants::Set { name, settings: SettingFlags(settings), output } => {
-            change(&output, "tenants", json!(TenantRequest { name, settings }), |name| {
+        Tenants::Set { name, sites, settings: SettingFlags(settings), output } => {
+            let trimmed =
+                |sites: Vec<String>| sites.iter().map(|it| it.trim().to_owned()).collect();
+            let sites = sites.map(|it| if it == ["none"] { Vec::new() } else { trimmed(it) });
+            change(&output, "tenants", json!(TenantRequest { name, sites, settings }), |name| {
                 format!("tenant {name} is set")
             })
             .await
         }
         Tenants::Ls(output) => {
             let row = |it: &TenantRow| {
-                let settings: Vec<_> =
-                    it.settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
+                let sites = (!it.sites.is_empty()).then(|| format!("sites={}", it.sites.join(",")));
+                let settings = it.settings.iter().map(|(name, value)| format!("{name}={value}"));
+                let settings: Vec<_> = settings.chain(sites).collect();
                 vec![it.name.clone(), cell((!settings.is_empty()).then(|| settings.join(" ")))]
             };
             let text =

@@ -28,6 +28,7 @@ pub(crate) fn removal_error(me: NodeId, by: NodeId) -> CliError {
 pub(crate) struct Enforcer {
     pub(crate) peers: Peers,
     pub(crate) tenants: Arc<Tenants>,
+    pub(crate) context: Arc<wiring::request::Context>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) events: Events,
     pub(crate) jobs: Jobs,
@@ -52,7 +53,7 @@ impl Enforcer {
                     tenants |= self.tenants.is_news(&key.role);
                 }
                 Order::RevokeKey(digest) => keys.push(digest),
-                Order::Tenant(..) => tenants = true,
+                Order::Tenant(..) | Order::Sites(..) => tenants = true,
                 // These may take back what a former member has granted.
                 Order::Remove(..) | Order::Rotate(_) => all = true,
                 _ => {}
@@ -88,6 +89,7 @@ impl Enforcer {
 
     fn set_tenants(&self, keyring: &Keyring) {
         let tenants = keyring.tenants().map(|(tenant, settings)| (tenant.clone(), settings));
+        self.context.bindings.store(keyring.bindings().into());
         self.tenants.set(tenants.collect(), keyring.requires_keys());
         self.dispatcher.to_frontend(FrontendMessage::Refresh(None));
     }

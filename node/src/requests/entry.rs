@@ -73,7 +73,9 @@ impl Requests {
         let (namespace, _) = self.local.catalog.routing(&prompt.model).ok_or_else(no_target)?;
         let placement = &self.config.load_full().placement;
         let class = want.class.or(want.usual_class.filter(|it| placement.classes.contains_key(it)));
-        let needs = placement.needs(class.as_deref(), want.needs).map_err(Refusal::Unsupported)?;
+        let mut needs =
+            placement.needs(class.as_deref(), want.needs).map_err(Refusal::Unsupported)?;
+        needs.sites = self.local.context.bindings.load().sites(&prompt.tenant).to_vec();
         let worker = |number| {
             let nodes = self.local.context.loads.nodes();
             let why =
@@ -93,6 +95,12 @@ impl Requests {
             budget: want.budget,
             ..self.route_within(&namespace, prompt)
         };
+        if route.only.is_some_and(|node| !self.local.context.may_hold(&node, &prompt.tenant)) {
+            let sites = &route.needs.sites;
+            return Err(Refusal::Unsupported(format!(
+                "the node that nvext names is not in this tenant's sites, {sites:?}; name one that is, or none"
+            )));
+        }
         if let Some(policy) = self.python.load_full().filter(|_| route.only.is_none()) {
             let now = self.local.clock.now();
             let question = self.local.context.price(prompt, &route, &[], now).question(prompt, now);
@@ -206,6 +214,8 @@ impl Attempt {
         Self::Connecting(Box::pin(async move {
             // It may have missed a purge. One that cannot be told stays pending, and serves.
             let _ = requests.tables.share_purges(target).await;
+            // The tenant may have been bound since its request began.
+            requests.local.context.may_hold(&target, &request.prompt.tenant).then_some(())?;
             let answers = requests.transfer.serve(target, &addresses, request).await;
             let log = |error: &_| tracing::info!(peer = %target.short(), %error, "could not forward a request");
             answers.inspect_err(log).ok()

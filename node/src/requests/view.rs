@@ -15,6 +15,7 @@ use protocol::hash::{ClientSalt, PrefixHash, RoutingKey};
 use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Done, Order};
 use protocol::prompt::{Prompt, Refusal};
+use protocol::site::Home;
 use protocol::state::{RecordKey, RecordKind, StateError};
 use protocol::tenant::Amounts;
 use protocol::time::Span;
@@ -87,6 +88,18 @@ impl Cluster for View {
     ) -> Option<RoutingKey> {
         let Local { members, catalog, .. } = &*self.requests.local;
         Some(members.routing_key(&catalog.namespace(served)?, tenant, salt))
+    }
+
+    fn home(&self, tenant: &TenantId) -> Result<Option<Home>, String> {
+        let Local { members, context, .. } = &*self.requests.local;
+        let (bindings, site) = (context.bindings.load(), &members.contact.site);
+        match bindings.sites(tenant) {
+            [] => Ok(None),
+            sites if sites.contains(site) => Ok(Some(Home::of(site))),
+            sites => Err(format!(
+                "this tenant's data stays in the sites {sites:?}, and this node is in {site:?}; send the request to a node there"
+            )),
+        }
     }
 
     fn count(&self, tenant: &TenantId, quotas: Amounts<Option<u64>>) -> Counted {

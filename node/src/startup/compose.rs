@@ -136,7 +136,9 @@ pub(super) async fn compose(
         .push(Box::new(move |_| transfer.upgrade().map(|it| it.forget_prompts()).is_some()));
     let keys = listeners.credentials.keys.clone();
     let tenants = Arc::new(Tenants::new(keys, members.clone(), dispatcher.clone(), clock));
+    let context = Arc::new(context);
     let enforcer = Enforcer {
+        context: context.clone(),
         peers: peers.clone(),
         tenants: tenants.clone(),
         dispatcher: dispatcher.clone(),
@@ -151,7 +153,7 @@ pub(super) async fn compose(
 
     // The path of a request.
     let local = Arc::new(Local {
-        context: Arc::new(context),
+        context,
         members: members.clone(),
         catalog,
         engines,

@@ -42,6 +42,7 @@ pub(super) fn build(
     let gossip = gossip::Gossip::new(config, clock.now());
     let kept = disk::load(&dir.records, Clock::unix()).map_err(database_error)?;
     let mut config = state::Config::new(dir.node(), dir.incarnation);
+    config.home = protocol::site::Home::of(&dir.config.node.site);
     config.limit.bytes = u64::from(dir.config.http.responses_mib) << 20;
     let records = state::State::new(config, clock.now(), kept);
     Ok((Machines { gossip, router, records }, requests))

@@ -1,6 +1,7 @@
 //! What the machine is told at birth, and the limits it keeps.
 
 use protocol::id::{Incarnation, NodeId};
+use protocol::site::Home;
 use protocol::time::Span;
 
 /// Owners of a record.
@@ -57,6 +58,8 @@ pub struct Config {
     pub node: NodeId,
     /// This life; its nonce begins the numbers of operations and writes.
     pub incarnation: Incarnation,
+    /// Its site.
+    pub home: Home,
     /// For each kind alone (100,000 records, 256 MiB, 50,000 deletions).
     pub limit: Limit,
     /// Longest time of a call (2 s). One that must look before it writes looks for half of what is
@@ -92,6 +95,7 @@ impl Config {
         Self {
             node,
             incarnation,
+            home: Home::of(""),
             limit: Limit { records: 100_000, bytes: 256 << 20, deletions: 50_000 },
             within: Span::secs(2),
             fallback_after: Span::secs(1),

@@ -121,9 +121,12 @@ impl State {
             return;
         }
         let (first, last) = (bucket_ends(0).0, bucket_ends(255).1);
-        let (alone, of) = (self.view.known() == 0, self.view.changes());
-        let mut held = durable(&self.table, &mut self.view, now, (first, last));
-        if alone || held.all(|(_, entry, owners)| all_have(entry, of, &owners)) {
+        let of = self.view.changes();
+        let held = durable(&self.table, &mut self.view, now, (first, last));
+        let open = held.filter(|(_, entry, owners)| !all_have(entry, of, owners));
+        let open: Vec<_> = open.map(|(id, ..)| id.key.place).collect();
+        // The last node of a cluster, or of a record's site, has nobody to wait for.
+        if open.iter().all(|place| self.view.known(place) == 0) {
             self.handed_over = true;
             out.push(Out::HandedOver);
         }

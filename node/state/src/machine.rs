@@ -47,7 +47,7 @@ impl State {
     pub fn new(config: Config, now: Time, records: Vec<Record>) -> Self {
         let mut new = Self {
             counters: Counters::default(),
-            view: View::new(config.node),
+            view: View::new(config.node, config.home),
             table: Table::new(config.limit),
             disk: Disk::default(),
             turns: Turns::default(),

@@ -23,8 +23,8 @@ impl State {
             return;
         }
         let refuse = Out::Send { to: from, frame: StateFrame::NotKept { op } };
-        if self.view.is_leaving() {
-            // A copy on a disk that goes away is none.
+        // A copy on a disk that goes away is none.
+        if self.view.is_leaving() || !self.view.may_keep(&record.id.key.place) {
             return out.push(refuse);
         }
         let waiter = Waiter::Put(from, op);

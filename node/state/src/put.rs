@@ -117,8 +117,8 @@ impl State {
 
     /// A node has the write on disk.
     pub(crate) fn put_kept(&mut self, _now: Time, from: NodeId, op: u64, out: &mut Vec<Out>) {
-        let needed = SAFE.min(self.view.known().max(1));
         let Some(write) = self.writes.get_mut(&op) else { return };
+        let needed = SAFE.min(self.view.known(&write.record.id.key.place).max(1));
         if !write.asked.contains(&from) {
             write.aside |= from == self.config.node;
             return;

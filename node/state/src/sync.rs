@@ -294,7 +294,7 @@ impl State {
             return;
         }
         for record in records {
-            if !Self::is_proper(&record) {
+            if !Self::is_proper(&record) || !self.view.may_keep(&record.id.key.place) {
                 self.counters.improper += 1;
                 continue;
             }

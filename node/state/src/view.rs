@@ -3,6 +3,7 @@
 use crate::config::{MEMBERS_MAX, OWNERS, PLACES_MAX};
 use protocol::event::{MemberState, MemberView};
 use protocol::id::{Incarnation, NodeId};
+use protocol::site::Home;
 use protocol::state::weight;
 use protocol::time::{Span, Time};
 use std::collections::BTreeMap;
@@ -13,6 +14,8 @@ struct Member {
     /// Since when it is dead.
     dead: Option<Time>,
     state: MemberState,
+    /// `None` until its site is known.
+    home: Option<Home>,
 }
 
 /// The owners of a place, who wants it most first.
@@ -52,6 +55,7 @@ pub(crate) enum News {
 #[derive(Debug)]
 pub(crate) struct View {
     me: NodeId,
+    home: Home,
     leaving: bool,
     others: BTreeMap<NodeId, Member>,
     /// How often others came to own things, or may have lost what they had.
@@ -61,9 +65,9 @@ pub(crate) struct View {
 }
 
 impl View {
-    pub(crate) fn new(me: NodeId) -> Self {
+    pub(crate) fn new(me: NodeId, home: Home) -> Self {
         let (others, owners) = (BTreeMap::new(), BTreeMap::new());
-        Self { me, leaving: false, others, changes: 1, owners }
+        Self { me, home, leaving: false, others, changes: 1, owners }
     }
 
     /// This node owns nothing any more.
@@ -90,7 +94,12 @@ impl View {
     pub(crate) fn introduce(&mut self, now: Time, node: NodeId) {
         if node != self.me && self.others.len() < MEMBERS_MAX {
             let (incarnation, state) = (Incarnation::default(), MemberState::Dead);
-            self.others.entry(node).or_insert(Member { incarnation, dead: Some(now), state });
+            self.others.entry(node).or_insert(Member {
+                incarnation,
+                dead: Some(now),
+                state,
+                home: None,
+            });
         }
     }
 
@@ -117,10 +126,11 @@ impl View {
         }
         let dead = (view.state == MemberState::Dead)
             .then(|| before.and_then(|member| member.dead).unwrap_or(now));
-        let member = Member { incarnation: view.incarnation, dead, state: view.state };
+        let home = Some(&view.contact.site).filter(|it| !it.is_empty()).map(|it| Home::of(it));
+        let member = Member { incarnation: view.incarnation, dead, state: view.state, home };
         self.others.insert(view.node, member);
         match before {
-            Some(before) if before.incarnation == member.incarnation => {
+            Some(before) if (before.incarnation, before.home) == (member.incarnation, home) => {
                 match (before.dead.is_some() == dead.is_some(), before.state == member.state) {
                     (true, true) => News::Nothing,
                     (true, false) => News::Missed,
@@ -147,15 +157,33 @@ impl View {
         self.others.get(node).is_some_and(|member| member.dead.is_none())
     }
 
-    /// Members that count, living or dead, this node included.
-    pub(crate) fn known(&self) -> usize {
-        self.others.len() + usize::from(!self.leaving)
+    /// Whether the records of a place may be kept here.
+    pub(crate) fn may_keep(&self, place: &[u8; 16]) -> bool {
+        Home::of_place(place).is_none_or(|home| home == self.home)
+    }
+
+    /// The members that may own a place, this node included. A dead one whose site is not known may have its records.
+    fn eligible(&self, place: &[u8; 16], only_living: bool) -> impl Iterator<Item = NodeId> {
+        let wanted = Home::of_place(place);
+        let fits = move |member: &Member| {
+            let is_in = wanted.is_none() || member.home == wanted;
+            if member.dead.is_none() {
+                is_in
+            } else {
+                !only_living && (is_in || member.home.is_none())
+            }
+        };
+        let me = (!self.leaving && self.may_keep(place)).then_some(self.me);
+        self.others.iter().filter(move |(_, member)| fits(member)).map(|(node, _)| *node).chain(me)
+    }
+
+    /// How many members, living or dead, may own a place.
+    pub(crate) fn known(&self, place: &[u8; 16]) -> usize {
+        self.eligible(place, false).count()
     }
 
     fn ranked(&self, place: &[u8; 16], only_living: bool, most: usize) -> Vec<NodeId> {
-        let others = self.others.iter().filter(|(_, m)| !only_living || m.dead.is_none());
-        let me = (!self.leaving).then_some(self.me);
-        let all = others.map(|(node, _)| *node).chain(me);
+        let all = self.eligible(place, only_living);
         let mut ranked: Vec<(u64, NodeId)> = all.map(|node| (weight(place, &node), node)).collect();
         ranked.sort_unstable_by(|a, b| b.cmp(a));
         ranked.truncate(most);

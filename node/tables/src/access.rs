@@ -211,7 +211,8 @@ impl Access {
         | Order::Rotate(_)
         | Order::Key(_)
         | Order::RevokeKey(_)
-        | Order::Tenant(..) = order
+        | Order::Tenant(..)
+        | Order::Sites(..) = order
         {
             self.version_min = VERSION_6 + 1;
         }
@@ -304,6 +305,9 @@ impl Access {
             Order::Key(key) => self.keyring.add(key.clone()),
             Order::Tenant(tenant, version, settings) => {
                 self.keyring.set(tenant, (*version, *author), settings);
+            }
+            Order::Sites(tenant, version, sites) => {
+                self.keyring.bind(tenant, (*version, *author), sites)
             }
             Order::Leave | Order::Remove(..) | Order::RevokeToken(_) | Order::RevokeKey(_) => {}
         }

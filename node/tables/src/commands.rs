@@ -3,6 +3,7 @@
 use crate::access::Access;
 use protocol::access::{ApiKey, Digest, Order, Rotation, Secrets, Token};
 use protocol::id::{NodeId, TenantId};
+use protocol::site::check_sites;
 use protocol::tenant::{GUARANTEED_MAX, Setting, check_name};
 use protocol::trust::MemberCert;
 use std::collections::BTreeMap;
@@ -22,6 +23,7 @@ pub enum Command {
     Key(ApiKey),
     RevokeKey(Digest),
     Tenant(TenantId, Vec<(Setting, Option<i64>)>),
+    Sites(TenantId, Vec<String>),
 }
 
 /// Why something was not done.
@@ -92,6 +94,11 @@ impl Command {
                 check_settings(access, &tenant, &settings).map_err(Refusal::Other)?;
                 let version = access.keyring.next_version(&tenant);
                 Order::Tenant(tenant, version, settings)
+            }
+            Self::Sites(tenant, sites) => {
+                check_name(&tenant.0).and(check_sites(&sites)).map_err(Refusal::Other)?;
+                let version = access.keyring.next_version(&tenant);
+                Order::Sites(tenant, version, sites)
             }
         };
         Ok(proof.into_iter().chain([order]).collect())

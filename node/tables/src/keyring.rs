@@ -2,6 +2,7 @@
 
 use protocol::access::{ApiKey, Digest, Role};
 use protocol::id::TenantId;
+use protocol::site::Bindings;
 use protocol::tables::Author;
 use protocol::tenant::{Setting, Settings};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ pub struct Keyring {
     keys: BTreeMap<Digest, ApiKey>,
     revoked: BTreeSet<Digest>,
     settings: BTreeMap<TenantId, BTreeMap<Setting, (Version, Option<i64>)>>,
+    sites: BTreeMap<TenantId, (Version, Vec<String>)>,
     requires_keys: bool,
 }
 
@@ -41,10 +43,17 @@ impl Keyring {
         })
     }
 
+    /// The tenants that are bound to sites.
+    pub fn bindings(&self) -> Bindings {
+        let bound = self.sites.iter().filter(|(_, (_, sites))| !sites.is_empty());
+        Bindings(bound.map(|(tenant, (_, sites))| (tenant.clone(), sites.clone())).collect())
+    }
+
     /// The version for the next change of a tenant.
     pub(crate) fn next_version(&self, tenant: &TenantId) -> u64 {
         let all = self.settings.get(tenant).into_iter().flat_map(BTreeMap::values);
-        all.map(|((version, _), _)| version.saturating_add(1)).max().unwrap_or(0)
+        let all = all.map(|it| it.0).chain(self.sites.get(tenant).map(|it| it.0));
+        all.map(|(version, _)| version.saturating_add(1)).max().unwrap_or(0)
     }
 
     pub(crate) fn add(&mut self, key: ApiKey) {
@@ -73,9 +82,17 @@ impl Keyring {
         }
     }
 
+    pub(crate) fn bind(&mut self, tenant: &TenantId, version: Version, sites: &[String]) {
+        self.settings.entry(tenant.clone()).or_default();
+        if self.sites.get(tenant).is_none_or(|(before, _)| *before <= version) {
+            self.sites.insert(tenant.clone(), (version, sites.to_vec()));
+        }
+    }
+
     /// Forgets all that was granted.
     pub(crate) fn clear(&mut self) {
         self.keys.clear();
         self.settings.clear();
+        self.sites.clear();
     }
 }

@@ -21,11 +21,13 @@ use arc_swap::ArcSwap;
 use crashes::Crashes;
 use leaves::Leaves;
 use prefills::Prefills;
+use protocol::block::Claim;
 use protocol::controls::ThinkingBudget;
 use protocol::hash::RoutingKey;
 use protocol::id::{Incarnation, NodeId, Target, TenantId};
 use protocol::plan::Needs;
 use protocol::prompt::Prompt;
+use protocol::site::{Bindings, allows};
 use protocol::time::Time;
 use router::admission::Share;
 use router::{IndexReader, Loads, Policy, Prices, Query};
@@ -90,6 +92,8 @@ pub struct Context {
     pub policy: ArcSwap<Policy>,
     /// Percent of each engine here that tenants are guaranteed.
     pub shares: ArcSwap<BTreeMap<String, u8>>,
+    /// The sites that tenants are bound to.
+    pub bindings: ArcSwap<Bindings>,
     crashes: Crashes,
     prefills: Prefills,
     leaves: Leaves,
@@ -113,6 +117,7 @@ impl Context {
             loads,
             policy: ArcSwap::from_pointee(policy),
             shares: ArcSwap::default(),
+            bindings: ArcSwap::default(),
             crashes,
             prefills: Prefills::default(),
             leaves: Leaves::default(),
@@ -143,6 +148,19 @@ impl Context {
             may_split: route.may_split && prompt.limits.max_tokens > 1,
         };
         router::price(&self.index, &self.loads, &query, **self.policy.load(), now)
+    }
+
+    /// Whether a tenant's data may be on a node. One whose site is not known is outside of every binding.
+    pub fn may_hold(&self, node: &NodeId, tenant: &TenantId) -> bool {
+        let bindings = self.bindings.load();
+        let sites = bindings.sites(tenant);
+        sites.is_empty()
+            || self.loads.node(node).is_some_and(|it| allows(sites, &it.view.contact.site))
+    }
+
+    /// The same for a block with these claims.
+    pub fn may_hold_block(&self, node: &NodeId, claims: &[Claim]) -> bool {
+        claims.iter().all(|claim| self.may_hold(node, &claim.tenant))
     }
 
     fn share(&self, tenant: &TenantId) -> Option<Share> {

@@ -45,7 +45,8 @@ pub(crate) fn cases(entry: Entry) -> Vec<Case> {
         ("revoke-token", Order::RevokeToken(1)),
         ("key", Order::Key(api_key)),
         ("revoke-key", Order::RevokeKey([8; 32])),
-        ("tenant", Order::Tenant(tenant, 10, settings)),
+        ("tenant", Order::Tenant(tenant.clone(), 10, settings)),
+        ("sites", Order::Sites(tenant, 11, vec!["eu".into()])),
     ];
     let mut cases =
         vec![value("table-pull", Pull { heads: [(entry.author, 2)].into(), wants: Some(key) })];

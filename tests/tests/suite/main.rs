@@ -59,6 +59,7 @@ mod released;
 mod reloads;
 mod replay;
 mod requests;
+mod residency;
 mod revocations;
 mod servers;
 mod sglang;

@@ -5,6 +5,7 @@ use crate::error::{ApiError, Kind};
 use governor::clock::{Clock, DefaultClock};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use protocol::id::TenantId;
+use protocol::site::Home;
 use protocol::tenant::Amounts;
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -46,6 +47,8 @@ pub(crate) struct Caller {
     /// Of requests that name none.
     pub(crate) priority: i32,
     pub(crate) ceiling: Ceiling,
+    /// This node's site, if it is bound to sites.
+    pub(crate) home: Option<Home>,
     /// For the whole cluster.
     pub(crate) quotas: Amounts<Option<u64>>,
     pub(crate) limit: Option<Arc<PromptLimit>>,

@@ -11,6 +11,7 @@ use protocol::prompt::Refusal;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Why {
     Model,
+    Site,
     Label,
     Taint,
     State(MemberState),
@@ -25,6 +26,7 @@ impl Why {
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::Model => "serves another model",
+            Self::Site => "is outside the tenant's sites",
             Self::Label => "lacks a required label",
             Self::Taint => "has a taint that the request does not name",
             Self::State(MemberState::Suspect) => "not heard lately",
@@ -49,10 +51,11 @@ fn has(node: &Node, label: &str) -> bool {
 
 /// Why an engine need not be priced.
 pub(super) fn exclusion(node: &Node, report: &EngineReport, query: &Query<'_>) -> Option<Why> {
-    let Needs { require, prefer, .. } = query.needs;
+    let Needs { require, prefer, sites, .. } = query.needs;
     let named = |taint| require.contains(taint) || prefer.get(taint).is_some_and(|it| *it > 0.0);
     let reasons = [
         (report.routing != query.routing, Why::Model),
+        (!protocol::site::allows(sites, node.site()), Why::Site),
         (!require.iter().all(|label| has(node, label)), Why::Label),
         (!node.view.profile.taints.iter().all(named), Why::Taint),
         (node.view.state != MemberState::Alive, Why::State(node.view.state)),
@@ -90,8 +93,12 @@ pub(super) fn apply(needs: &Needs, engines: &[Pricing<'_>], priced: &mut [Priced
 impl Prices<'_> {
     /// Why there is no candidate.
     pub(super) fn refusal(&self) -> Refusal {
-        let reasons =
-            || self.excluded.iter().map(|(_, why, _)| *why).filter(|why| *why != Why::Model);
+        let reasons = || {
+            self.excluded
+                .iter()
+                .map(|(_, why, _)| *why)
+                .filter(|why| !matches!(why, Why::Model | Why::Site))
+        };
         let limit = |why| if let Why::Context(limit) = why { Some(limit) } else { None };
         let (model, tokens) = (self.query.model, self.query.tokens);
         if reasons().any(|why| why == Why::Slow) {

@@ -3,6 +3,7 @@
 use crate::actors::block_manager::BlockManagerRef;
 use crate::jobs::Jobs;
 use kvstore::In;
+use protocol::block::Claim;
 use protocol::op::{FetchOp, Fetched, OpId};
 use std::collections::BTreeMap;
 use tokio::sync::mpsc;
@@ -24,9 +25,11 @@ impl Fetches {
     }
 
     /// `read` fetches the blocks and sends each one's index and outcome. Dropping it must end all its writes.
+    /// A block counts as absent unless `admits` takes its claims.
     pub(super) fn start<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         op: FetchOp,
+        admits: impl Fn(&[Claim]) -> bool + Send + Sync + 'static,
         read: impl FnOnce(FetchOp, mpsc::Sender<(usize, Fetched)>) -> F,
     ) {
         let (id, stop, block_manager) =
@@ -42,6 +45,8 @@ impl Fetches {
                         "a peer or the bucket sent a block that does not match its signed digest"
                     );
                 }
+                let is_foreign = matches!(&result, Fetched::Verified(_, claims) if !admits(claims));
+                let result = if is_foreign { Fetched::Absent } else { result };
                 block_manager.send(In::Fetched { op: id, index, result });
             };
             loop {

@@ -131,7 +131,7 @@ impl transfer::Host for Host {
     ) -> BoxFuture<'_, Vec<Option<ReadBlock>>> {
         Box::pin(async move {
             let Some(services) = self.services() else { return Vec::new() };
-            let Local { block_manager, pools, drain, .. } = &*services.requests.local;
+            let Local { block_manager, pools, drain, context, .. } = &*services.requests.local;
             let pool = request.keys.first().and_then(|key| pools.get(key.storage));
             let Some(pool) = pool else { return Vec::new() };
             let read = ReadId(self.reads.fetch_add(1, Ordering::Relaxed));
@@ -140,7 +140,8 @@ impl transfer::Host for Host {
             let granted = block_manager.ask(|reply| BlockCall::Read(read, input, reply));
             let lease = Arc::new(ReadLease(block_manager.clone(), read));
             let lend = |block: protocol::op::Readable| {
-                let (place, digest) = block.place?;
+                let (place, digest) =
+                    block.place.filter(|_| context.may_hold_block(&from, &block.claims))?;
                 let bytes = pool.reader(place.slot.0, place.generation.0).ok()?;
                 let held = (drain.lend(bytes.len() as u64), lease.clone());
                 Some(ReadBlock { digest, claims: block.claims, bytes, lease: Some(Box::new(held)) })

@@ -15,7 +15,7 @@ fn member(n: u8, state: MemberState, counter: u64) -> MemberView {
 }
 
 fn view_of(others: u8) -> View {
-    let mut view = View::new(NodeId([1; 32]));
+    let mut view = View::new(NodeId([1; 32]), Home::of("a"));
     for n in 2..others + 2 {
         assert_eq!(view.learn(Time(1), &member(n, MemberState::Alive, 1)), News::Owners);
     }
@@ -52,13 +52,13 @@ fn suspects_own_and_the_dead_count_for_a_while() {
     assert_eq!(view.learn(Time(3), &member(2, MemberState::Suspect, 1)), News::Nothing);
     assert_eq!(view.owners(&[9; 16]).len(), 3);
     assert_eq!(view.learn(Time(4), &member(2, MemberState::Dead, 1)), News::Owners);
-    assert_eq!((view.owners(&[9; 16]).len(), view.known()), (2, 3));
+    assert_eq!((view.owners(&[9; 16]).len(), view.known(&[0; 16])), (2, 3));
     let dead_for = Span::secs(600);
     assert!(!view.forget(Time(5), dead_for));
     assert!(view.forget(Time(4) + dead_for, dead_for));
-    assert_eq!(view.known(), 2);
+    assert_eq!(view.known(&[0; 16]), 2);
     assert_eq!(view.learn(Time(7), &member(3, MemberState::Left, 1)), News::Owners);
-    assert_eq!(view.known(), 1);
+    assert_eq!(view.known(&[0; 16]), 1);
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn who_was_only_heard_of_counts_and_owns_nothing() {
     view.introduce(Time(2), NodeId([7; 32]));
     view.introduce(Time(2), NodeId([1; 32]));
     view.introduce(Time(2), NodeId([2; 32]));
-    assert_eq!((view.known(), view.owners(&[9; 16]).len()), (3, 2));
+    assert_eq!((view.known(&[0; 16]), view.owners(&[9; 16]).len()), (3, 2));
     assert_eq!(view.learn(Time(3), &member(7, MemberState::Alive, 1)), News::Owners);
     assert_eq!(view.owners(&[9; 16]).len(), 3);
 }
@@ -97,4 +97,21 @@ fn owners_that_are_remembered_are_those_of_now() {
     view.leave();
     let me = NodeId([1; 32]);
     assert!(places.iter().all(|place| !view.owners(place).contains(&me)));
+}
+
+#[test]
+fn the_owners_of_a_place_with_a_home_are_in_that_site() {
+    let mut view = view_of(8);
+    for (n, site) in [(2, "a"), (3, "b"), (4, "b")] {
+        let mut member = member(n, MemberState::Alive, 1);
+        member.contact.site = site.into();
+        assert_eq!(view.learn(Time(2), &member), News::Owners);
+    }
+    for (site, nodes) in [("a", &[1, 2][..]), ("b", &[3, 4]), ("c", &[])] {
+        let place = Home::of(site).place([9; 16]);
+        let mut owners: Vec<u8> = view.owners(&place).iter().map(|node| node.0[0]).collect();
+        owners.sort_unstable();
+        assert_eq!((&owners[..], view.known(&place)), (nodes, nodes.len()));
+        assert_eq!(view.may_keep(&place), site == "a");
+    }
 }

@@ -159,7 +159,9 @@ impl Run {
         let ServeRequest { prompt, placed, bounced, resumed, crashes, .. } = &mut request;
         let target = placed.plan.prefill;
         let meant = (target.node, target.incarnation) == (context.me, context.incarnation);
-        if !meant || engine.draining && !*bounced {
+        // Its entry node may not have heard of a binding yet.
+        let is_foreign = !context.may_hold(&context.me, &prompt.tenant);
+        if !meant || is_foreign || engine.draining && !*bounced {
             return Err(ServeAnswer::Refused(Refusal::Gone));
         }
         let tokens = count(&prompt.tokens);

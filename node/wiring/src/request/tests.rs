@@ -1,7 +1,7 @@
 //! What the simulator cannot aim at: the exact edges of the rules.
 
 use super::{Ask, Context, Route, Run, ask, run};
-use protocol::block::StorageId;
+use protocol::block::{Claim, StorageId};
 use protocol::card::BlobDigest;
 use protocol::constraint::{Constraint, Form, Lead, TextForm};
 use protocol::controls::{Controls, Logprobs, ThinkingBudget};
@@ -12,6 +12,7 @@ use protocol::machine::Machine;
 use protocol::op::Kv;
 use protocol::plan::{EngineProfile, Role};
 use protocol::prompt::*;
+use protocol::site::Bindings;
 use protocol::time::{Span, Time};
 use protocol::wire::handshake::VERSION;
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
@@ -52,6 +53,20 @@ fn prompt(family: u32) -> Prompt {
 fn started(computed: u32) -> StreamItem {
     let prompt = PromptSources { computed, ..PromptSources::default() };
     StreamItem::Started(Started { serving_node: node(1), prompt, queued: Span::ZERO })
+}
+
+fn guest() -> run::Engine {
+    run::Engine {
+        requests: 0,
+        ignored: Vec::new(),
+        context: 4096,
+        owns_kv: true,
+        bucket: false,
+        shares_kv: false,
+        load: None,
+        draining: false,
+        key: key(),
+    }
 }
 
 /// Node 0 of a cluster, with one request that entered there.
@@ -389,19 +404,8 @@ fn a_jump_of_the_clock_costs_a_waiting_request_one_look() {
 /// Runs the open attempt on an engine of node 0 that owns its KV cache, and lets that die. Returns
 /// whether the attempt ran alone.
 fn crash(entry: &mut Entry) -> bool {
-    let engine = run::Engine {
-        requests: 0,
-        ignored: Vec::new(),
-        context: 4096,
-        owns_kv: true,
-        bucket: false,
-        shares_kv: false,
-        load: None,
-        draining: false,
-        key: key(),
-    };
     let (request, now, mut out) = (entry.open.clone().unwrap(), entry.now, Vec::new());
-    let mut run = Run::start(entry.context.clone(), request, engine, now, &mut out).unwrap();
+    let mut run = Run::start(entry.context.clone(), request, guest(), now, &mut out).unwrap();
     run.handle(now, run::In::Admitted(Ok(())), &mut out);
     run.handle(now, run::In::EngineDied("boom".into()), &mut out);
     use run::Out::{Abort, Answer, Enqueue, Submit};
@@ -529,5 +533,21 @@ fn reasoning_is_closed_at_its_budget_and_another_attempt_goes_on_from_there() {
         let written = ServeAnswer::Item(StreamItem::Tokens(closing.clone()));
         assert_eq!(entry.answers.contains(&written), is_closed);
         assert_eq!(entry.open.unwrap().prompt.tokens.ends_with(&closing), is_closed);
+    }
+}
+
+#[test]
+fn a_node_outside_a_tenants_sites_takes_neither_its_request_nor_its_blocks() {
+    let mut entry = Entry::new(0);
+    entry.member(node(0), |view| view.contact.site = "us".into());
+    entry.start(prompt(1));
+    let (session, tenant, class) = (None, TenantId::local(), Default::default());
+    let claims = [Claim { session, tenant, class, priority: 0, ttl: None, max_age: None }];
+    for (site, is_in) in [("eu", false), ("us", true)] {
+        let (context, request) = (&entry.context, entry.open.clone().unwrap());
+        context.bindings.store(Bindings([(TenantId::local(), vec![site.into()])].into()).into());
+        let run = Run::start(context.clone(), request, guest(), entry.now, &mut Vec::new());
+        assert_eq!((run.is_ok(), context.may_hold_block(&node(0), &claims)), (is_in, is_in));
+        assert!(!context.may_hold_block(&node(9), &claims), "its site is not known");
     }
 }

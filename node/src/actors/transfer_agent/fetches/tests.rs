@@ -49,19 +49,23 @@ impl Bench {
         };
         let (writing, deadline) =
             (Writing(self.fetches.block_manager.clone(), op.op), self.clock.instant(deadline));
-        self.fetches.start(op, move |op, progress| async move {
-            let _writing = writing;
-            let answering = async {
-                for index in 0..op.blocks.len() {
-                    pass(100).await;
-                    if op.from == NodeId([9; 32]) {
-                        std::future::pending::<()>().await;
+        self.fetches.start(
+            op,
+            |_| true,
+            move |op, progress| async move {
+                let _writing = writing;
+                let answering = async {
+                    for index in 0..op.blocks.len() {
+                        pass(100).await;
+                        if op.from == NodeId([9; 32]) {
+                            std::future::pending::<()>().await;
+                        }
+                        let _ = progress.send((index, Fetched::Absent)).await;
                     }
-                    let _ = progress.send((index, Fetched::Absent)).await;
-                }
-            };
-            let _ = tokio::time::timeout_at(deadline.into(), answering).await;
-        });
+                };
+                let _ = tokio::time::timeout_at(deadline.into(), answering).await;
+            },
+        );
     }
 
     fn cancel(&self, op: u64) {
