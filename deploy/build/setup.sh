@@ -73,6 +73,7 @@ provided() {
     python3-dev) python3 -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' ;;
     libssl-dev) echo '#include <openssl/sha.h>' | cc -E -o "$probe" - ;;
     iproute2) have ip && have tc ;;
+    nftables) have nft ;;
     xz-utils) have xz ;;
     qemu-system-x86) have qemu-system-x86_64 ;;
     busybox-static) have busybox && ! ldd "$(command -v busybox)" ;;

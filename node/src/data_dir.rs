@@ -105,8 +105,9 @@ impl DataDir {
         }
         let identity = identity(dir, args)?;
         if args.new_identity {
-            records.delete("cluster", b"secrets").map_err(database_error)?;
-            records.delete("cluster", b"self").map_err(database_error)?;
+            for key in ["secrets", "self", "joined"] {
+                records.delete("cluster", key.as_bytes()).map_err(database_error)?;
+            }
             for kind in ["member", "entry"] {
                 let keys = records.keys(kind).map_err(database_error)?;
                 records

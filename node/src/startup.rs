@@ -3,6 +3,7 @@
 mod base;
 mod compose;
 mod example;
+mod listen;
 mod machines;
 pub(crate) mod reload;
 mod run;
@@ -38,7 +39,8 @@ async fn run(
 
 /// `dynamo-node start`: founds a cluster, or goes on as the member the data folder says.
 pub(crate) async fn start(args: &NodeArgs) -> Result<(), CliError> {
-    let (hangups, dir) = (hangups()?, DataDir::open(args)?);
+    let (hangups, mut dir) = (hangups()?, DataDir::open(args)?);
+    listen::choose(&mut dir, &[])?;
     let membership = match &dir.membership {
         Some(membership) => membership.clone(),
         None => {
@@ -55,16 +57,17 @@ pub(crate) async fn start(args: &NodeArgs) -> Result<(), CliError> {
 
 /// `dynamo-node join`: asks a member to be admitted, or goes on as a member.
 pub(crate) async fn join(args: &JoinArgs) -> Result<(), CliError> {
-    let (hangups, dir) = (hangups()?, DataDir::open(&args.node)?);
+    let (hangups, mut dir) = (hangups()?, DataDir::open(&args.node)?);
     // An issuer renews its own certificate.
     let valid =
-        |known: &&Membership| Clock::unix() <= known.cert.expires || known.issuing().is_some();
-    let known = dir.membership.as_ref().filter(valid);
+        |known: &Membership| Clock::unix() <= known.cert.expires || known.issuing().is_some();
+    let known = dir.membership.clone().filter(valid);
     let addresses = match join::resolve(&args.peer).await {
         // A member knows other members, and looks the name up again while it is alone.
         Err(fault) if known.is_some() && fault.code() == 1 => Vec::new(),
         resolved => resolved?,
     };
+    listen::choose(&mut dir, &addresses)?;
     let membership = match known {
         Some(known) => {
             let token = args.token_file.as_ref().map(|_| join::token(args)).transpose()?;
@@ -75,7 +78,7 @@ pub(crate) async fn join(args: &JoinArgs) -> Result<(), CliError> {
                 ));
             }
             tracing::info!(cluster = %known.cluster(), "already a member; no token is needed");
-            known.clone()
+            known
         }
         None => {
             if let Some(expired) = &dir.membership {

@@ -219,7 +219,8 @@ impl Pricing<'_> {
     /// Within a site it counts as nothing, so that all its entry nodes see equal costs. A node that
     /// has a prefix mostly has kept its tokens too.
     fn hop_ms(&self, local: Local) -> f64 {
-        let far = (self.node.site() != self.ask.site).then(|| Way::to(self.node, self.ask.params));
+        let far = (self.node.site() != self.ask.site)
+            .then(|| Way::to(self.node, self.ask.site, self.ask.params));
         let bytes = f64::from(self.ask.tokens - local.tokens) * TOKEN_BYTES;
         far.flatten().map_or(0.0, |way| way.ms(bytes))
     }

@@ -50,7 +50,7 @@ pub use fallbacks::place_with_fallbacks;
 pub use flights::InFlight;
 pub use index::{IndexReader, IndexStats, Lane, Run};
 pub use loads::{Loads, Node, Path};
-pub use machine::{Config, In, Out, Router, Stats};
+pub use machine::{Config, In, NODES_MAX, Out, Router, Stats};
 pub use params::Params;
 pub use policy::{Policy, UnknownPolicy};
 pub use price::{Placement, Prices, Query, price};

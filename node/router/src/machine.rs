@@ -23,6 +23,8 @@ mod model;
 #[cfg(test)]
 pub(crate) mod tests;
 
+/// Most nodes of a cluster, because each keeps an index of all others' blocks.
+pub const NODES_MAX: usize = 256;
 /// A set that differs from its origin's digest is told again after this long.
 const TELL_AGAIN: Span = Span::secs(5);
 
@@ -47,7 +49,14 @@ impl Config {
     /// Defaults for a node: 8 million prefixes (512 million tokens, 240 MB), 256 nodes.
     pub fn new(node: NodeId, incarnation: Incarnation) -> Self {
         let params = Params::default();
-        Self { node, incarnation, max_entries: 8 << 20, max_nodes: 256, params, buggify: None }
+        Self {
+            node,
+            incarnation,
+            max_entries: 8 << 20,
+            max_nodes: NODES_MAX,
+            params,
+            buggify: None,
+        }
     }
 }
 

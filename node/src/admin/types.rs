@@ -81,7 +81,8 @@ responses! {
 
     /// How a member is reached from here.
     struct Path {
-        /// `quic`, `tls-tcp` where UDP does not get through, or `relay` if it cannot be dialled.
+        /// `quic`, `tls-tcp` where UDP does not get through, `relay` if it cannot be dialled, or `punched`
+        /// for QUIC through a hole in its router.
         via: Option<String>,
         /// The member that relays; this node itself if it has that one's uplink.
         relay: Option<String>,

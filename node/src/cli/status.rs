@@ -28,6 +28,7 @@ fn indirect_paths(status: &Status) -> impl Iterator<Item = String> {
         let path = node.path.as_ref()?;
         let way = match (&path.relay, path.no_path) {
             (_, true) => "none, so it gets no requests from here".to_owned(),
+            _ if path.via.as_deref() == Some("punched") => "direct, through a hole in NAT".into(),
             (Some(relay), _) if *relay == status.id => "its uplink".into(),
             (relay, _) => format!("through {:.8}", relay.as_ref()?),
         };

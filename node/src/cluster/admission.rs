@@ -40,11 +40,11 @@ impl Admissions {
             }
             Err(refusal) => {
                 tracing::warn!(%peer, %refusal, "refused a join");
-                let is_new = matches!(refusal, JoinRefusal::Revoked | JoinRefusal::Removed);
-                JoinAnswer::Refused(if is_new && request.version <= VERSION_6 {
-                    JoinRefusal::BadToken
-                } else {
-                    refusal
+                JoinAnswer::Refused(match refusal {
+                    _ if request.version > VERSION_6 => refusal,
+                    JoinRefusal::Revoked | JoinRefusal::Removed => JoinRefusal::BadToken,
+                    JoinRefusal::Full(_) => JoinRefusal::UsedUp,
+                    _ => refusal,
                 })
             }
         }
@@ -58,6 +58,9 @@ impl Admissions {
         let token = members.access.borrow().check_join(request, exporter, Clock::unix())?;
         if request.node == members.id || members.is_alive(&request.node) {
             return Err(JoinRefusal::Twin);
+        }
+        if members.all().filter(|node| *node != request.node).count() >= router::NODES_MAX {
+            return Err(JoinRefusal::Full(router::NODES_MAX as u32));
         }
         Ok(token)
     }

@@ -164,6 +164,9 @@ pub(crate) async fn admission(
         transfer::JoinError::Refused(JoinRefusal::Revoked | JoinRefusal::UsedUp) => {
             "`dynamo-node token ls` on a member lists the tokens"
         }
+        transfer::JoinError::Refused(JoinRefusal::Full(_)) => {
+            "dead members count too; remove them with `dynamo-node nodes remove`, or start another cluster"
+        }
         _ => {
             "check the token and the address (the cluster port, not the HTTP port); `dynamo-node status` on the member shows whether it runs"
         }

@@ -156,6 +156,12 @@ impl Members {
         self.views.read().get(node).map(part)
     }
 
+    /// Whether a member is known to be in another site.
+    pub(crate) fn is_far(&self, node: &NodeId) -> bool {
+        let is_other = |site: &String| !site.is_empty() && *site != self.contact.site;
+        self.view_of(node, |view| is_other(&view.contact.site)) == Some(true)
+    }
+
     /// A member's state; `None` if gossip does not know it.
     pub(crate) fn state_of(&self, node: &NodeId) -> Option<MemberState> {
         self.view_of(node, |view| view.state)

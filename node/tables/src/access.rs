@@ -307,7 +307,7 @@ impl Access {
                 self.keyring.set(tenant, (*version, *author), settings);
             }
             Order::Sites(tenant, version, sites) => {
-                self.keyring.bind(tenant, (*version, *author), sites)
+                self.keyring.bind(tenant, (*version, *author), sites);
             }
             Order::Leave | Order::Remove(..) | Order::RevokeToken(_) | Order::RevokeKey(_) => {}
         }

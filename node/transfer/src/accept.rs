@@ -140,12 +140,13 @@ async fn member(inner: Arc<Inner>, connection: Connection, alpn: Alpn, peer: Nod
             return connection.close(CLOSE_STRANGER, b"not a member any more");
         }
         let (inner, mut stream) = (Arc::clone(&inner), Stream::from((send, recv)));
+        let quic = (alpn == Alpn::Relay).then(|| connection.clone());
         let answer = async move {
             match alpn {
                 Alpn::Blocks => blocks::answer(&inner, peer, version, &mut stream).await,
                 Alpn::Kv => crate::calls::answer(&inner, peer, &mut stream).await,
                 Alpn::Blobs => blobs::answer(&inner, peer, &mut stream).await,
-                Alpn::Relay => crate::relay::serve::answer(&inner, peer, &mut stream).await,
+                Alpn::Relay => crate::relay::serve::answer(&inner, peer, quic, &mut stream).await,
                 _ => serve::answer(&inner, peer, version, &mut stream).await,
             }
         };

@@ -2,7 +2,6 @@
 //! which carries all streams; over TLS-TCP a pool per peer and protocol.
 
 use crate::alpn::Alpn;
-use crate::clock;
 use crate::dial::{self, Quic, Won};
 use crate::error::TransferError;
 use crate::paths::{Route, Via};
@@ -10,6 +9,7 @@ use crate::stream::Stream;
 use crate::tcp::KEPT_BY_CLIENT;
 use crate::tcp::pool::{self, Pool};
 use crate::transfer::Inner;
+use crate::{clock, relay};
 use protocol::id::NodeId;
 use quinn::{Connection, VarInt};
 use std::collections::BTreeMap;
@@ -194,15 +194,38 @@ pub(crate) fn capped(addrs: &[SocketAddr]) -> Vec<SocketAddr> {
     addrs.iter().copied().take(ADDRESSES_MAX).collect()
 }
 
-/// Finds out whether UDP gets through again.
+/// Finds out whether UDP gets through again, or through a hole.
 async fn probe_udp(inner: Arc<Inner>, node: NodeId, alpn: Alpn, addrs: Vec<SocketAddr>) {
-    let cell = inner.connections.cell(node, alpn);
-    let Ok(mut place) = cell.try_lock() else { return };
-    if let Some(connection) = dial::dial_udp(&inner, node, alpn, &addrs).await {
-        tracing::info!("{node:?} is reachable over QUIC again");
-        inner.paths.reached(&node, Via::Quic, connection.version, clock::now());
-        *place = Some(connection);
+    if let Some(address) = relay::meet(&inner, node).await {
+        inner.paths.set_hole(&node, address);
     }
+    try_udp(&inner, node, alpn, &addrs).await;
+}
+
+/// Dials over QUIC. If that works, new streams take it, and running ones stay where they are.
+pub(crate) async fn try_udp(
+    inner: &Arc<Inner>,
+    node: NodeId,
+    alpn: Alpn,
+    addrs: &[SocketAddr],
+) -> Option<()> {
+    let cell = inner.connections.cell(node, alpn);
+    let mut place = cell.try_lock().ok()?;
+    let quic = dial::dial_udp(inner, node, alpn, addrs).await?;
+    if inner.paths.on_tls(&node) {
+        tracing::info!("{node:?} is reachable over QUIC at {}", quic.connection.remote_address());
+    }
+    note_quic(inner, &node, &quic);
+    *place = Some(quic);
+    Some(())
+}
+
+fn note_quic(inner: &Inner, node: &NodeId, Quic { connection, version }: &Quic) {
+    let address = connection.remote_address();
+    let is_hole =
+        inner.paths.hole(node) == Some(address) && !inner.host.addresses(node).contains(&address);
+    inner.paths.answered(node, connection.rtt());
+    inner.paths.reached(node, if is_hole { Via::Hole } else { Via::Quic }, *version, clock::now());
 }
 
 async fn open_tls(
@@ -290,8 +313,7 @@ async fn connect(
     let pool = inner.connections.pool(&inner, node, alpn);
     match dial::dial(&inner, node, alpn, &addrs, &pool.cutter()).await {
         Ok(Won::Quic(quic)) => {
-            inner.paths.answered(&node, quic.connection.rtt());
-            inner.paths.reached(&node, Via::Quic, quic.version, clock::now());
+            note_quic(&inner, &node, &quic);
             *place = Some(quic.clone());
             Ok(Some(quic))
         }

@@ -94,8 +94,8 @@ pub(crate) async fn dial(
 ) -> Result<Won<Quic, (pool::Connection, Via)>, TransferError> {
     let whole = inner.limits.connect;
     let patience = patience(inner.limits.udp_patience, whole);
-    let over_udp = if inner.udp { addrs } else { &[] };
-    let quic = staggered(over_udp, node, whole, |addr| dial_quic(inner, node, alpn, addr));
+    let over_udp = over_udp(inner, &node, addrs);
+    let quic = staggered(&over_udp, node, whole, |addr| dial_quic(inner, node, alpn, addr));
     let tls = staggered(addrs, node, whole.saturating_sub(patience), |addr| {
         tcp::connect_member(inner, node, alpn, addr, cut)
     });
@@ -156,13 +156,20 @@ pub(crate) async fn dial_udp(
     addrs: &[SocketAddr],
 ) -> Option<Quic> {
     let limit = inner.limits.connect;
-    let mut attempts = staggered(addrs, node, limit, |addr| dial_quic(inner, node, alpn, addr));
+    let addrs = over_udp(inner, &node, addrs);
+    let mut attempts = staggered(&addrs, node, limit, |addr| dial_quic(inner, node, alpn, addr));
     while let Some(outcome) = attempts.next().await {
         if let Ok(connection) = outcome {
             return Some(connection);
         }
     }
     None
+}
+
+/// The addresses for QUIC. A hole in the peer's router comes first.
+fn over_udp(inner: &Inner, node: &NodeId, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
+    let hole = inner.paths.hole(node).filter(|it| !addrs.contains(it));
+    hole.into_iter().chain(addrs.iter().copied()).filter(|_| inner.udp).collect()
 }
 
 /// Attempts at several addresses, each a little later than the one before and with its own limit.
@@ -213,8 +220,13 @@ async fn dial_quic(
     let unreachable = |reason: String| TransferError::Unreachable { node, reason };
     let rule = Rule::Member { node, host: Arc::clone(&inner.host) };
     let tls = inner.identity.client(alpn, rule).map_err(|e| unreachable(e.to_string()))?;
-    let transport =
-        if alpn == Alpn::Relay { &inner.relay_transport } else { &inner.client_transport };
+    let transport = match alpn {
+        Alpn::Relay => &inner.relay_transport,
+        _ if inner.host.is_far(&node) || inner.paths.hole(&node) == Some(addr) => {
+            &inner.wan_transport
+        }
+        _ => &inner.client_transport,
+    };
     let config = quic::client_config(tls, transport).map_err(unreachable)?;
     let connection = inner
         .endpoint

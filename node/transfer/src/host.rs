@@ -27,6 +27,11 @@ pub trait Host: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Whether a member is known to be in another site.
+    fn is_far(&self, _node: &NodeId) -> bool {
+        false
+    }
+
     /// A stranger asks to join. Its key is the one of its TLS session; the proofs of both sides
     /// are over `exporter`.
     fn join(

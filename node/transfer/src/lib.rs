@@ -57,6 +57,6 @@ pub use host::{Host, ReadBlock};
 pub use join::{join, join_over, join_within, rejoin};
 pub use paths::{PathStats, Via};
 pub use rdma::rdma_ports;
-pub use sockets::{BoxPipe, Pipe, Sockets, Tcp, tls_addr};
+pub use sockets::{BoxPipe, Pipe, Sockets, Tcp, WAN_SEGMENT_BYTES, tls_addr};
 pub use transfer::Transfer;
 pub use workers::workers;

@@ -5,6 +5,7 @@ use crate::config::Limits;
 use protocol::id::NodeId;
 use protocol::wire::handshake::VERSION_6;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -23,11 +24,13 @@ pub enum Via {
     TlsTcp,
     /// TLS on a pipe, because the peer cannot be dialled. The relay is this node if the peer has an uplink here.
     Relay(NodeId),
+    /// QUIC through a hole that both sides have punched in their routers.
+    Hole,
 }
 
 impl Via {
     /// All [names](Self::name).
-    pub const NAMES: [&str; 3] = ["quic", "tls-tcp", "relay"];
+    pub const NAMES: [&str; 4] = ["quic", "tls-tcp", "relay", "punched"];
 
     /// The relay, if there is one.
     pub const fn relay(self) -> Option<NodeId> {
@@ -40,6 +43,7 @@ impl Via {
             Self::Quic => "quic",
             Self::TlsTcp => "tls-tcp",
             Self::Relay(_) => "relay",
+            Self::Hole => "punched",
         }
     }
 }
@@ -109,6 +113,8 @@ struct Path {
     /// Such tries in a row.
     udp_probes: u32,
     no_path: bool,
+    /// Where a relay has last seen its packets come from.
+    hole: Option<SocketAddr>,
     /// Since when the peer has been dialled directly, if its release can relay.
     can_relay: Option<Instant>,
     /// Its QUIC connections to this node, and whether its last connection here was over TCP instead.
@@ -204,12 +210,13 @@ impl Paths {
     pub(crate) fn reached(&self, node: &NodeId, via: Via, version: u16, now: Instant) {
         self.with(node, |path| {
             path.via = Some(via);
-            let can_relay = version > VERSION_6 && !matches!(via, Via::Relay(_));
+            let can_relay = version > VERSION_6 && matches!(via, Via::Quic | Via::TlsTcp);
             path.can_relay = path.can_relay.or(Some(now)).filter(|_| can_relay);
             path.udp_blocked += u64::from(via == Via::TlsTcp);
             match via {
-                Via::Quic => (path.udp_probe_at, path.udp_probes) = (None, 0),
-                Via::TlsTcp | Via::Relay(_) => path.udp_probe_at = Some(now + self.probe),
+                Via::Quic | Via::Hole => (path.udp_probe_at, path.udp_probes) = (None, 0),
+                Via::TlsTcp => path.udp_probe_at = Some(now + self.probe),
+                Via::Relay(_) => path.udp_probe_at = Some(now),
             }
         });
     }

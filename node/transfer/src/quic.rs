@@ -65,10 +65,14 @@ pub(crate) fn client_transport(limits: &Limits) -> TransportConfig {
     config
 }
 
+/// For connections over a WAN, which die silently when a router forgets them.
+pub(crate) fn wan_transport(limits: &Limits) -> TransportConfig {
+    client_transport(&Limits { idle: SILENCE_MAX, keep_alive: KEEP_ALIVE, ..limits.clone() })
+}
+
 /// For connections to a relay. Only each pipe has a window, so that none holds up another.
 pub(crate) fn relay_transport(limits: &Limits) -> TransportConfig {
-    let mut config =
-        client_transport(&Limits { idle: SILENCE_MAX, keep_alive: KEEP_ALIVE, ..limits.clone() });
+    let mut config = wan_transport(limits);
     config.stream_receive_window(VarInt::from_u32(REQUEST_WINDOW)).receive_window(VarInt::MAX);
     config
 }

@@ -13,10 +13,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// Ports that are tried when any will do: the next number must be free for TCP.
 const PORT_TRIES: usize = 32;
+/// TCP segments of this size pass tunnels that drop longer ones without ICMP.
+pub const WAN_SEGMENT_BYTES: u32 = 1200;
 
 /// A TCP connection.
 pub trait Pipe: AsyncRead + AsyncWrite + Send + Unpin {
@@ -40,8 +42,8 @@ pub trait Tcp: Send + Sync + 'static {
     /// Waits for the next connection in, and says where it comes from.
     fn accept(&self) -> BoxFuture<'_, io::Result<(BoxPipe, SocketAddr)>>;
 
-    /// Connects. Dropping the future gives up.
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<BoxPipe>>;
+    /// Connects, over a WAN if the peer `is_far`. Dropping the future gives up.
+    fn connect(&self, to: SocketAddr, is_far: bool) -> BoxFuture<'_, io::Result<BoxPipe>>;
 }
 
 /// The sockets of one endpoint.
@@ -112,12 +114,13 @@ fn bind_once(listen: SocketAddr, with_udp: bool) -> Result<Sockets, TransferErro
     Ok(Sockets { udp, tcp: Arc::new(SystemTcp(Some(listener))), seed: None })
 }
 
+fn socket(addr: SocketAddr) -> io::Result<TcpSocket> {
+    if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+}
+
 /// A restarted node must get its port again at once, so the address is reused.
 fn listener(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = match addr {
-        SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
-    };
+    let socket = socket(addr)?;
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
     socket.listen(1024)
@@ -136,9 +139,13 @@ impl Tcp for SystemTcp {
         })
     }
 
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<BoxPipe>> {
+    fn connect(&self, to: SocketAddr, is_far: bool) -> BoxFuture<'_, io::Result<BoxPipe>> {
         Box::pin(async move {
-            let stream = TcpStream::connect(to).await?;
+            let socket = socket(to)?;
+            if is_far {
+                socket2::SockRef::from(&socket).set_tcp_mss(WAN_SEGMENT_BYTES)?;
+            }
+            let stream = socket.connect(to).await?;
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as BoxPipe)
         })

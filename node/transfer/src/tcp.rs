@@ -110,9 +110,13 @@ pub(crate) async fn connect(
     rule: Rule,
     addr: SocketAddr,
 ) -> Result<Opened, String> {
+    let is_far = match &rule {
+        Rule::Member { node, host } => alpn == Alpn::Relay || host.is_far(node),
+        _ => true,
+    };
     let next = tls_addr(addr).ok_or("there is no port after 65535")?;
     let opened = async {
-        let pipe = sockets.connect(next).await.map_err(|e| e.to_string())?;
+        let pipe = sockets.connect(next, is_far).await.map_err(|e| e.to_string())?;
         secure(identity, alpn, rule, pipe).await
     };
     opened.await.map_err(|why| format!("{next} (TCP): {why}"))
@@ -241,7 +245,7 @@ async fn answer_all(
             Alpn::Blocks => blocks::answer(inner, peer, version, stream).await,
             Alpn::Kv => crate::calls::answer(inner, peer, stream).await,
             Alpn::Blobs => blobs::answer(inner, peer, stream).await,
-            Alpn::Relay => relay::serve::answer(inner, peer, stream).await,
+            Alpn::Relay => relay::serve::answer(inner, peer, None, stream).await,
             _ => serve::answer(inner, peer, version, stream).await,
         }
     }

@@ -104,4 +104,7 @@ pub enum JoinRefusal {
     /// Since version 7, as above.
     #[error("this node was removed from the cluster or has left it; join with --new-identity")]
     Removed,
+    /// Since version 7. Older joiners are told [`Self::UsedUp`].
+    #[error("the cluster has reached its limit of {0} members")]
+    Full(u32),
 }

@@ -5,6 +5,7 @@
 
 use crate::id::NodeId;
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 
 /// What a pipe carries. Both prove and encrypt end to end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -15,7 +16,7 @@ pub enum Service {
     Gossip,
 }
 
-/// The first frame of a stream to a relay.
+/// The first frame of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// This stream is the sender's uplink, and replaces its last one. [`Call`]s come back.
@@ -24,18 +25,22 @@ pub enum Request {
     Connect(NodeId, Service),
     /// This stream is the pipe of the call with this number.
     Accept(u64),
+    /// From a relay to a member that it can dial, and that so has no uplink: this stream is a pipe.
+    Deliver(Service),
+    /// Tell me where this member's packets come from, and it where mine do. An [`Answer`] comes back.
+    Meet(NodeId),
 }
 
-/// The relay asks for a new stream.
+/// What a relay sends on an uplink.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Call {
-    /// For [`Request::Accept`].
-    pub number: u64,
-    /// What it will carry.
-    pub service: Service,
+pub enum Call {
+    /// Open a stream for this service, and [accept](Request::Accept) this number on it.
+    Pipe(u64, Service),
+    /// This member is about to dial from this address. Dialling it too opens both routers.
+    Meet(NodeId, SocketAddr),
 }
 
-/// What became of a [`Request::Connect`].
+/// What became of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Answer {
     /// The pipe's bytes follow.
@@ -46,4 +51,6 @@ pub enum Answer {
     Silent,
     /// The relay carries as many pipes as it may.
     Busy,
+    /// That member is about to dial from this address.
+    At(SocketAddr),
 }

@@ -124,6 +124,7 @@ fn join() -> Vec<Case> {
             ("busy", JoinRefusal::Busy),
             ("revoked", JoinRefusal::Revoked),
             ("removed", JoinRefusal::Removed),
+            ("full", JoinRefusal::Full(256)),
         ],
     ));
     cases

@@ -182,7 +182,7 @@ async fn a_receipt_waits_for_the_bucket_of_every_member() {
         (receipts["purges"][0]["bucket"] == "confirmed").then_some(())
     })
     .await;
-    assert_eq!(objects(&bench.path("used")), [Path::new(""); 0]);
+    assert_eq!(objects(&bench.path("used")), Vec::<PathBuf>::new());
 }
 
 #[tokio::test]

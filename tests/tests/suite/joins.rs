@@ -3,6 +3,8 @@
 use crate::command::{Bench, free_ports};
 use crate::kit::{Cluster, eventually, http};
 use crate::models::tiny;
+use protocol::sign::Keypair;
+use protocol::trust::JoinToken;
 use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -111,4 +113,23 @@ async fn a_copied_key_does_not_join_beside_the_original() {
     })
     .await;
     cluster.sees(0, &cluster.id(1), "alive").await;
+}
+
+#[tokio::test]
+async fn a_full_cluster_names_its_limit() {
+    let (cluster, bench) = (Cluster::plain(&tiny(), 1).await, Bench::new());
+    let peer = cluster.fleet.node(0).cluster_addr();
+    let wanted = json!({ "hours": 1, "uses": 1000, "issuer": false });
+    let text = cluster.post(0, "/admin/v1/token", &wanted).await.1["token"].take();
+    let token = JoinToken::parse(text.as_str().unwrap()).unwrap();
+    for seed in 1..=255 {
+        transfer::join(peer, &token, &Keypair::from_seed(&[seed; 32])).await.unwrap();
+    }
+    eventually("all are listed", async || {
+        (cluster.get(0, "/admin/v1/status").await["nodes"].as_array()?.len() == 256).then_some(())
+    })
+    .await;
+    let file = bench.file("token", text.as_str().unwrap());
+    let late = bench.run(&format!("join {peer} --token-file {file} {}", options("late")));
+    late.refused_with(1, &["limit of 256 members", "nodes remove"]);
 }

@@ -2,12 +2,15 @@
 //! devices, where the system allows that. Each test runs itself again inside namespaces of its own,
 //! so that nothing outside is touched and everything ends with it.
 
+mod edge;
+
 use crate::kit::{PATIENCE, binary, eventually, http};
 use crate::models::tiny;
 use crate::prompts::text;
 use load::client::{Call, Client, Dialect, Outcome};
 use load::talk::Conversation;
 use serde_json::Value;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -35,11 +38,16 @@ fn run(program: &str, arguments: &str) -> Result<(), String> {
     }
 }
 
+/// Runs the test `name` on two machines.
+fn in_namespaces(name: &str, body: impl AsyncFnOnce(&Lab) -> Result<(), String>) {
+    isolated(name, async || body(&Lab::build().unwrap()).await.unwrap());
+}
+
 /// Runs the test `name` inside namespaces: `inside` is its body there.
-fn in_namespaces(name: &str, inside: impl AsyncFnOnce(&Lab) -> Result<(), String>) {
+fn isolated(name: &str, inside: impl AsyncFnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        return runtime.block_on(inside(&Lab::build().unwrap())).unwrap();
+        return runtime.block_on(inside());
     }
     let Some(_) = skip::unless_program("ip") else { return };
     let Some(mut unshare) = skip::unless_namespaces() else { return };
@@ -67,29 +75,43 @@ impl Drop for Held {
     }
 }
 
+/// A network namespace.
+struct Machine(Held);
+
+impl Machine {
+    fn new() -> Self {
+        let mut holder = Command::new("unshare");
+        holder.args(["--net", "sleep", "600"]).stdin(Stdio::null()).stdout(Stdio::null());
+        let (machine, begun) = (Self(Held(holder.spawn().unwrap())), Instant::now());
+        let space = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+        while space(&machine.pid()).is_none_or(|it| Some(it) == space("self")) {
+            assert!(begun.elapsed() < PATIENCE, "a namespace did not come up");
+            std::thread::sleep(std::time::Duration::from_millis(2));
+        }
+        machine
+    }
+
+    fn pid(&self) -> String {
+        self.0.0.id().to_string()
+    }
+
+    fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &self.pid(), "--net", "--"]).arg(program);
+        command
+    }
+}
+
 /// This process's namespace, A, and another, B, joined by the devices `va` and `vb`.
 struct Lab {
-    holder: Held,
+    b: Machine,
     folder: tempfile::TempDir,
 }
 
 impl Lab {
     fn build() -> Result<Self, String> {
-        let holder = Command::new("unshare")
-            .args(["--net", "sleep", "300"])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .spawn()
-            .map_err(|error| error.to_string())?;
-        let lab = Self { holder: Held(holder), folder: tempfile::tempdir().unwrap() };
-        let space = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
-        let (begun, pid) = (Instant::now(), lab.holder.0.id().to_string());
-        while space(&pid).is_none() || space(&pid) == space("self") {
-            if begun.elapsed() > PATIENCE {
-                return Err("the second namespace did not come up".into());
-            }
-            std::thread::sleep(std::time::Duration::from_millis(2));
-        }
+        let lab = Self { b: Machine::new(), folder: tempfile::tempdir().unwrap() };
+        let pid = lab.b.pid();
         run("ip", "link set lo up")?;
         run("ip", &format!("link add va type veth peer name vb netns {pid}"))?;
         run("ip", &format!("addr add {A}/24 dev va"))?;
@@ -102,7 +124,7 @@ impl Lab {
 
     /// Runs a command in B.
     fn in_b(&self, command: &str) -> Result<(), String> {
-        run("nsenter", &format!("--target {} --net {command}", self.holder.0.id()))
+        run("nsenter", &format!("--target {} --net {command}", self.b.pid()))
     }
 
     /// From now on, packets that match one of the `ip rule` selectors vanish at either side.
@@ -122,65 +144,16 @@ impl Lab {
         Ok(())
     }
 
-    fn data(&self, node: &str) -> PathBuf {
-        self.folder.path().join(node)
-    }
-
-    fn log(&self, node: &str) -> PathBuf {
-        self.folder.path().join(format!("{node}.log"))
-    }
-
     /// Starts a node and waits for its ready line.
     async fn start(&self, node: &str, config: &str) -> Node {
-        let (address, peer) = if node == "a" { (A, None) } else { (B, Some(A)) };
-        let file = self.folder.path().join(format!("{node}.toml"));
-        std::fs::write(&file, format!("{CONFIG}{config}")).unwrap();
-        let mut command = match peer {
-            None => Command::new(binary()),
-            Some(_) => {
-                let mut command = Command::new("nsenter");
-                command.args(["--target", &self.holder.0.id().to_string(), "--net", "--"]);
-                command.arg(binary());
-                command
-            }
+        let (address, mut command) =
+            if node == "a" { (A, Command::new(binary())) } else { (B, self.b.command(binary())) };
+        match node {
+            "a" => command.arg("start"),
+            _ => command.args(["join", &format!("{A}:7600"), "--token-file", "a/join-token"]),
         };
-        match peer {
-            None => command.arg("start"),
-            Some(peer) => command
-                .args(["join", &format!("{peer}:7600"), "--token-file"])
-                .arg(self.data("a").join("join-token")),
-        };
-        let out = self.folder.path().join(format!("{node}.out"));
-        command
-            .args(["--http", &format!("{address}:8000"), "--insecure-http"])
-            .args(["--listen", &format!("{address}:7600"), "--model"])
-            .arg(tiny())
-            .arg("--data-dir")
-            .arg(self.data(node))
-            .arg("--config")
-            .arg(&file)
-            .stdin(Stdio::null())
-            .stdout(File::create(&out).unwrap())
-            .stderr(File::create(self.log(node)).unwrap());
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("DYNAMO_") {
-                command.env_remove(name);
-            }
-        }
-        let mut process = Held(command.spawn().unwrap());
-        let what = format!("node {node} is ready");
-        let id = eventually(&what, async || {
-            if let Some(exit) = process.0.try_wait().unwrap() {
-                panic!("{node} ended ({exit}): {}", tail(&self.log(node)));
-            }
-            let said = std::fs::read_to_string(&out).unwrap();
-            let word = said.split_whitespace().find_map(|word| word.strip_prefix("node="));
-            word.filter(|_| said.ends_with('\n')).map(str::to_owned)
-        })
-        .await;
-        let key = std::fs::read_to_string(self.data(node).join("admin-key")).unwrap();
-        let log = self.log(node);
-        Node { _process: process, id, http: format!("http://{address}:8000"), key, log }
+        command.args(["--listen", &format!("{address}:7600"), "--model"]).arg(tiny());
+        Node::start(command, &self.folder.path().join(node), address, config).await
     }
 
     /// Both nodes, each seeing the other serve.
@@ -222,6 +195,38 @@ impl Drop for Node {
 }
 
 impl Node {
+    /// Runs `command` beside its `data` folder, with HTTP at `address`, and waits for its ready line.
+    async fn start(mut command: Command, data: &Path, address: &str, config: &str) -> Self {
+        let [file, out, log] = ["toml", "out", "log"].map(|it| data.with_extension(it));
+        std::fs::write(&file, format!("{CONFIG}{config}")).unwrap();
+        command
+            .current_dir(data.parent().unwrap())
+            .args(["--http", &format!("{address}:8000"), "--insecure-http", "--data-dir"])
+            .arg(data)
+            .arg("--config")
+            .arg(&file)
+            .stdin(Stdio::null())
+            .stdout(File::create(&out).unwrap())
+            .stderr(File::create(&log).unwrap());
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("DYNAMO_") {
+                command.env_remove(name);
+            }
+        }
+        let mut process = Held(command.spawn().unwrap());
+        let id = eventually(&format!("{} is ready", data.display()), async || {
+            if let Some(exit) = process.0.try_wait().unwrap() {
+                panic!("{} ended ({exit}): {}", data.display(), tail(&log));
+            }
+            let said = std::fs::read_to_string(&out).unwrap();
+            let word = said.split_whitespace().find_map(|word| word.strip_prefix("node="));
+            word.filter(|_| said.ends_with('\n')).map(str::to_owned)
+        })
+        .await;
+        let key = std::fs::read_to_string(data.join("admin-key")).unwrap();
+        Self { _process: process, id, http: format!("http://{address}:8000"), key, log }
+    }
+
     async fn get(&self, path: &str) -> Value {
         let request = http().get(format!("{}{path}", self.http)).bearer_auth(self.key.trim());
         request.send().await.unwrap().json().await.unwrap()
@@ -382,7 +387,6 @@ fn a_wire_that_swallows_long_packets_delivers() {
     });
 }
 
-/// Case O2.
 #[test]
 fn a_blocked_gossip_port_is_named_on_both_sides() {
     in_namespaces("netns::a_blocked_gossip_port_is_named_on_both_sides", async |lab| {

@@ -5,6 +5,9 @@ use crate::models::tiny;
 use crate::prompts::text;
 use load::fleet::NodeOptions;
 
+/// Without it, a hole would soon replace the relay.
+const NO_UDP: &str = "[transfer]\nudp = false";
+
 /// Nothing listens at the address that it tells.
 fn hidden(site: &str, more: &str) -> NodeOptions {
     let args = ["--site", site, "--advertise", "127.0.0.1:1"].map(String::from).to_vec();
@@ -22,7 +25,7 @@ async fn reaches(cluster: &Cluster, from: usize, to: usize) -> Option<String> {
 
 #[tokio::test]
 async fn they_serve_lend_blocks_and_purge_also_without_udp() {
-    let nodes = vec![storing(""), hidden("a", ""), hidden("b", "[transfer]\nudp = false")];
+    let nodes = vec![storing(""), hidden("a", ""), hidden("b", NO_UDP)];
     let cluster = Cluster::start(&tiny(), nodes).await;
     for (from, to) in [(0, 1), (0, 2), (1, 2), (2, 1)] {
         assert_eq!(reaches(&cluster, from, to).await, Some(cluster.id(0)));
@@ -40,7 +43,7 @@ async fn they_serve_lend_blocks_and_purge_also_without_udp() {
 
 #[tokio::test]
 async fn the_second_relay_takes_over() {
-    let nodes = vec![storing(""), storing(""), hidden("a", ""), hidden("b", "")];
+    let nodes = vec![storing(""), storing(""), hidden("a", ""), hidden("b", NO_UDP)];
     let mut cluster = Cluster::start(&tiny(), nodes).await;
     let relay = reaches(&cluster, 2, 3).await;
     let first = usize::from(relay != Some(cluster.id(0)));

@@ -5,6 +5,11 @@ use crate::loads::{Node, Path};
 use protocol::event::EngineReport;
 use protocol::id::NodeId;
 
+/// The round trip to another site until it is measured.
+const FAR_RTT_MS: f64 = 50.0;
+/// Until its bandwidth is measured, so many bytes are taken to cross in one round trip: 21 Mbit/s at 50 ms.
+const FAR_WINDOW_BYTES: f64 = 131_072.0;
+
 /// An engine's speed, with what it has not measured filled in.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Speed {
@@ -76,22 +81,19 @@ pub(super) struct Way {
 }
 
 impl Way {
-    fn new(path: Option<Path>, params: &Params) -> Option<Self> {
+    fn new(path: Option<Path>, is_far: bool, params: &Params) -> Option<Self> {
         let path = path.unwrap_or(Path { rtt_ms: 0.0, bytes_s: 0.0, reachable: true });
-        let or = |value: f64, default: f64| {
-            if value.is_finite() && value > 0.0 { value } else { default }
-        };
-        path.reachable.then(|| Self {
-            rtt_ms: or(f64::from(path.rtt_ms), params.rtt_ms),
-            bytes_s: params
-                .assume_bandwidth_bytes_s
-                .unwrap_or(or(path.bytes_s, params.bandwidth_bytes_s)),
-        })
+        let rtt_ms = or(path.rtt_ms, if is_far { FAR_RTT_MS } else { params.rtt_ms });
+        let most = if is_far { FAR_WINDOW_BYTES / rtt_ms * 1e3 } else { f64::INFINITY };
+        let measured = Some(path.bytes_s).filter(|it| it.is_finite() && *it > 0.0);
+        let bytes_s = params.assume_bandwidth_bytes_s.or(measured);
+        let bytes_s = bytes_s.unwrap_or(params.bandwidth_bytes_s.min(most));
+        path.reachable.then_some(Self { rtt_ms, bytes_s })
     }
 
-    /// From here to a node; `None` if there is none.
-    pub(super) fn to(node: &Node, params: &Params) -> Option<Self> {
-        Self::new(node.path, params)
+    /// From here, in `site`, to a node; `None` if there is none.
+    pub(super) fn to(node: &Node, site: &str, params: &Params) -> Option<Self> {
+        Self::new(node.path, node.site() != site, params)
     }
 
     /// Only the ways from here are measured. Between two others the worse of both is taken, unless
@@ -103,14 +105,14 @@ impl Way {
         params: &Params,
     ) -> Option<Self> {
         if to.view.node == me {
-            return Self::to(from, params);
+            return Self::to(from, site, params);
         }
         if from.view.node == me {
-            return Self::to(to, params);
+            return Self::to(to, site, params);
         }
-        let (a, b) = (Self::to(from, params)?, Self::to(to, params)?);
+        let (a, b) = (Self::to(from, site, params)?, Self::to(to, site, params)?);
         if from.site() == to.site() && from.site() != site {
-            return Self::new(None, params);
+            return Self::new(None, false, params);
         }
         Some(Self { rtt_ms: a.rtt_ms.max(b.rtt_ms), bytes_s: a.bytes_s.min(b.bytes_s) })
     }

@@ -69,6 +69,10 @@ impl transfer::Host for Host {
             .unwrap_or_default()
     }
 
+    fn is_far(&self, node: &NodeId) -> bool {
+        self.services().is_some_and(|it| it.requests.local.members.is_far(node))
+    }
+
     fn is_producer(&self, node: &NodeId) -> bool {
         self.services().is_some_and(|it| it.requests.local.members.is_producer(node))
     }

@@ -23,8 +23,6 @@ use transfer::{BoxPipe, Transfer};
 /// A connection is dead when its bytes stay unacknowledged for so long, as after a router has forgotten it. The kernel of
 /// a stalled process still acknowledges.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
-/// Segments of this size pass tunnels that drop longer ones without ICMP.
-const SEGMENT_BYTES: u32 = 1200;
 /// Pause after a failed accept, which is mostly a lack of file descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
@@ -47,7 +45,7 @@ fn socket(addr: SocketAddr) -> io::Result<TcpSocket> {
     // Otherwise a peer's dead connections would be found one after another, as each gets its turn.
     let probes = TcpKeepalive::new().with_time(DEAD_AFTER / 2).with_interval(DEAD_AFTER / 5);
     options.set_tcp_keepalive(&probes)?;
-    options.set_tcp_mss(SEGMENT_BYTES)?;
+    options.set_tcp_mss(transfer::WAN_SEGMENT_BYTES)?;
     Ok(socket)
 }
 

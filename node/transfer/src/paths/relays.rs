@@ -6,6 +6,7 @@
 
 use super::{Path, Paths, Via};
 use protocol::id::NodeId;
+use std::net::SocketAddr;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
@@ -22,8 +23,9 @@ impl Drop for Inbound<'_> {
 }
 
 impl Path {
+    /// A peer that has needed a hole has not shown that this node can be dialled.
     fn has_dialled(&self) -> bool {
-        self.inbound > 0 || self.inbound_over_tcp
+        self.inbound > 0 && self.hole.is_none() || self.inbound_over_tcp
     }
 }
 
@@ -41,6 +43,25 @@ impl Paths {
     /// The relay by which a peer was reached last, if any.
     pub(crate) fn relay(&self, node: &NodeId) -> Option<NodeId> {
         self.with(node, |path| path.via?.relay())
+    }
+
+    /// False for a peer that was last reached through a relay or a hole, neither of which takes TCP.
+    pub(crate) fn is_dialled(&self, node: &NodeId) -> bool {
+        self.with(node, |path| !matches!(path.via, Some(Via::Relay(_) | Via::Hole)))
+    }
+
+    pub(crate) fn hole(&self, node: &NodeId) -> Option<SocketAddr> {
+        self.with(node, |path| path.hole)
+    }
+
+    pub(crate) fn set_hole(&self, node: &NodeId, address: SocketAddr) {
+        self.with(node, |path| path.hole = Some(address));
+    }
+
+    /// Whether a peer can be dialled at its own address, and knows pipes.
+    pub(crate) fn can_relay(&self, node: &NodeId) -> bool {
+        let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
+        paths.get(node).is_some_and(|path| !path.no_path && path.can_relay.is_some())
     }
 
     /// A peer's newest pipe goes another way.
@@ -65,13 +86,14 @@ impl Paths {
         self.relays(own, |path, since| !path.has_dialled() && now >= since + DIAL_BACK_WITHIN)
     }
 
-    /// The members that may have an uplink of `node`, the likeliest first.
-    pub(crate) fn relays_to(&self, node: &NodeId) -> Vec<NodeId> {
+    /// The members that may reach `node`, the likeliest first.
+    pub(crate) fn relays_to(&self, node: &NodeId, is_far: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let mut relays = self.relays(node, |path, _| !path.has_dialled());
-        // It reaches this node, and so those around this node.
-        if self.with(node, |path| path.has_dialled()) {
-            relays.extend(self.relays(node, |path, _| path.has_dialled()));
-        }
+        // If it reaches this node, it reaches those around. And other sites may reach a neighbour at a public address
+        // that does not work from within.
+        let has_dialled = self.with(node, |path| path.has_dialled());
+        let others = self.relays(node, |path, _| path.has_dialled());
+        relays.extend(others.into_iter().filter(|relay| has_dialled || is_far(relay)));
         let last = self.relay(node);
         relays.sort_by_key(|relay| Some(*relay) != last);
         relays

@@ -25,7 +25,7 @@ const BUFFER: usize = 64 << 10;
 
 impl Pipe for DuplexStream {}
 
-/// Opens a stream to a relay and sends its first frame.
+/// Opens a stream to a member that can be dialled, and sends its first frame.
 pub(super) async fn open(
     inner: &Arc<Inner>,
     relay: NodeId,

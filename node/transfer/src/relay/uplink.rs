@@ -1,13 +1,15 @@
 //! The side of a member that others cannot dial: it keeps uplinks, and takes the calls that come on them.
 
-use super::pipe;
+use super::{HANDSHAKES_MAX, pipe};
+use crate::alpn::Alpn;
 use crate::transfer::Inner;
-use crate::{clock, tcp};
+use crate::{clock, connections, tcp};
 use protocol::id::NodeId;
 use protocol::wire::relay::{Call, Request, Service};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::DuplexStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
@@ -15,8 +17,6 @@ use tokio::time::timeout;
 /// With two, one relay may die.
 const UPLINKS: usize = 2;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Calls of one relay that are being taken at once; more are dropped.
-const HANDSHAKES_MAX: usize = 256;
 
 /// Keeps the uplinks that are needed, until the endpoint closes.
 pub(crate) async fn run(inner: Arc<Inner>, mut down: watch::Receiver<bool>) {
@@ -54,11 +54,35 @@ async fn take(
     call: Call,
     permit: OwnedSemaphorePermit,
 ) -> Option<()> {
-    let opening = pipe::open(&inner, relay, Request::Accept(call.number));
-    let pipe = Box::new(timeout(inner.limits.first_frame, opening).await.ok()??);
-    match call.service {
+    match call {
+        Call::Pipe(number, service) => {
+            let opening = pipe::open(&inner, relay, Request::Accept(number));
+            let pipe = timeout(inner.limits.first_frame, opening).await.ok()??;
+            receive(&inner, (relay, service), pipe, permit)
+        }
+        Call::Meet(node, address) => {
+            inner.host.is_member(&node).then_some(())?;
+            inner.paths.set_hole(&node, address);
+            // Dialling that member has made the hole already.
+            (!inner.paths.can_relay(&node)).then_some(())?;
+            connections::try_udp(&inner, node, Alpn::Serve, &[]).await
+        }
+    }
+}
+
+/// Hands a pipe that a relay has brought to its service.
+pub(super) fn receive(
+    inner: &Arc<Inner>,
+    (relay, service): (NodeId, Service),
+    pipe: DuplexStream,
+    permit: OwnedSemaphorePermit,
+) -> Option<()> {
+    let (pipe, from) = (Box::new(pipe), tcp::Origin::Relay(relay));
+    match service {
         Service::Gossip => inner.relaying.gossip.try_send(pipe).ok()?,
-        Service::Transfer => tcp::handshake(inner, pipe, tcp::Origin::Relay(relay), permit).await,
+        Service::Transfer => {
+            drop(tokio::spawn(tcp::handshake(Arc::clone(inner), pipe, from, permit)));
+        }
     }
     Some(())
 }

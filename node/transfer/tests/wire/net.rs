@@ -274,7 +274,11 @@ impl Tcp for Listener {
         })
     }
 
-    fn connect(&self, to: SocketAddr) -> futures::future::BoxFuture<'_, io::Result<BoxPipe>> {
+    fn connect(
+        &self,
+        to: SocketAddr,
+        _: bool,
+    ) -> futures::future::BoxFuture<'_, io::Result<BoxPipe>> {
         Box::pin(async move {
             let (dark, delay, listener) = {
                 let mut state = self.net.state();

@@ -1,0 +1,148 @@
+//! Sites behind NAT, with Linux's own.
+
+mod internet;
+
+use super::Node;
+use crate::kit::{eventually, http};
+use crate::prompts::text;
+use internet::{Nat, online};
+use serde_json::{Value, json};
+use std::time::Instant;
+
+async fn serves(entry: &Node, target: &Node) {
+    let what = format!("{} reaches {}", entry.log.display(), target.log.display());
+    eventually(&what, async || entry.ask(target, "Hello", "salt").await.ok().then_some(())).await;
+}
+
+/// `reader` serves a prompt from the blocks of `holder`.
+async fn fetches(reader: &Node, holder: &Node) {
+    let (prompt, salt) = (text(1, 600), format!("{:.8} {:.8}", reader.id, holder.id));
+    assert!(holder.ask(holder, &prompt, &salt).await.ok());
+    let body =
+        json!({"messages": [{"role": "user", "content": prompt}], "nvext": {"cache_salt": salt}});
+    eventually("the blocks of the other node are known", async || {
+        let request = http().post(format!("{}/admin/v1/route/explain", reader.http));
+        let answer = request.bearer_auth(reader.key.trim()).json(&body).send().await.unwrap();
+        let plans: Value = answer.json().await.unwrap();
+        let own = plans["candidates"].as_array()?.iter().find(|it| it["node"] == reader.id)?;
+        (own["estimate"]["peer_tokens"].as_u64()? > 500 && own["wait_ms"].as_f64() <= Some(0.0))
+            .then_some(())
+    })
+    .await;
+    let outcome = reader.ask(reader, &prompt, &salt).await;
+    assert!(outcome.cached.peer > 500, "{outcome:?}");
+}
+
+/// Each serves the requests of every other, and lends it blocks.
+async fn are_one_cluster(nodes: &[&Node]) {
+    let pairs =
+        || nodes.iter().flat_map(|a| nodes.iter().filter(|b| a.id != b.id).map(move |b| (*a, *b)));
+    futures::future::join_all(pairs().map(|(a, b)| serves(a, b))).await;
+    futures::future::join_all(pairs().map(|(a, b)| fetches(a, b))).await;
+}
+
+async fn goes(from: &Node, to: &Node, via: &str) {
+    eventually(&format!("the path is {via}"), async || {
+        serves(from, to).await;
+        (from.via(to).await == via).then_some(())
+    })
+    .await;
+}
+
+/// Waits until requests pass both ways again, and prints how long that took.
+async fn recover(a: &Node, b: &Node, fault: &str) {
+    let begun = Instant::now();
+    tokio::join!(serves(a, b), serves(b, a));
+    println!("service again {:.1?} after {fault}", begun.elapsed());
+}
+
+async fn is_lost(at: &Node, other: &Node) {
+    eventually("the other is lost", async || {
+        (at.view(other).await["state"] == "dead").then_some(())
+    })
+    .await;
+}
+
+#[test]
+fn homes_with_equal_addresses_punch_holes_and_neighbours_talk_directly() {
+    online("homes_with_equal_addresses_punch_holes_and_neighbours_talk_directly", async |net| {
+        let (public, homes) = (net.public_host(), [Nat::KeepsPorts; 2].map(|it| net.home(it)));
+        let hosts = [0, 0, 1].map(|home| net.home_host(&homes[home], None));
+        let hub = net.node(&public, "core", "").await;
+        let (a1, a2) =
+            (net.node(&hosts[0], "shop", "").await, net.node(&hosts[1], "shop", "").await);
+        let b = net.node(&hosts[2], "lab", "").await;
+        are_one_cluster(&[&hub, &a1, &a2, &b]).await;
+        for (from, to, via) in
+            [(&a1, &a2, "quic"), (&a1, &b, "punched"), (&b, &a1, "punched"), (&hub, &b, "relay")]
+        {
+            goes(from, to, via).await;
+        }
+        homes[1].renumber();
+        recover(&a1, &b, "a new address at one end of a hole").await;
+    });
+}
+
+#[test]
+fn a_symmetric_router_and_one_without_udp_use_the_relay_also_with_a_small_mtu() {
+    online(
+        "a_symmetric_router_and_one_without_udp_use_the_relay_also_with_a_small_mtu",
+        async |net| {
+            let (public, homes) =
+                (net.public_host(), [Nat::Symmetric, Nat::OnlyTcp].map(|it| net.home(it)));
+            homes.iter().for_each(|home| home.swallow("meta length > 1280"));
+            let hosts = homes.each_ref().map(|home| net.home_host(home, None));
+            let hub = net.node(&public, "core", "").await;
+            let (a, b) =
+                (net.node(&hosts[0], "shop", "").await, net.node(&hosts[1], "lab", "").await);
+            are_one_cluster(&[&hub, &a, &b]).await;
+            for (from, to, via) in
+                [(&a, &b, "relay"), (&b, &a, "relay"), (&a, &hub, "quic"), (&b, &hub, "tls-tcp")]
+            {
+                goes(from, to, via).await;
+            }
+        },
+    );
+}
+
+#[test]
+fn neighbours_that_tell_only_forwarded_ports_meet_at_the_hub_and_outlast_a_new_address() {
+    online(
+        "neighbours_that_tell_only_forwarded_ports_meet_at_the_hub_and_outlast_a_new_address",
+        async |net| {
+            let (public, home) = (net.public_host(), net.home(Nat::Symmetric));
+            let hosts = [17_600, 17_610].map(|port| net.home_host(&home, Some(port)));
+            let hub = net.node(&public, "core", "").await;
+            let a = net.node(&hosts[0], "shop", &home.advertise(17_600)).await;
+            let b = net.node(&hosts[1], "shop", &home.advertise(17_610)).await;
+            are_one_cluster(&[&hub, &a, &b]).await;
+            goes(&hub, &a, "quic").await;
+            goes(&a, &b, "relay").await;
+            home.renumber();
+            recover(&hub, &a, "a new address with forwarded ports").await;
+        },
+    );
+}
+
+#[test]
+fn a_site_serves_while_its_link_is_cut_or_the_hub_is_dead_and_comes_back() {
+    online("a_site_serves_while_its_link_is_cut_or_the_hub_is_dead_and_comes_back", async |net| {
+        let (public, home) = (net.public_host(), net.home(Nat::Symmetric));
+        let host = net.home_host(&home, None);
+        let (hub, edge) = (net.node(&public, "core", "").await, net.node(&host, "shop", "").await);
+        are_one_cluster(&[&hub, &edge]).await;
+        home.renumber();
+        recover(&hub, &edge, "a new address").await;
+
+        home.swallow("");
+        tokio::join!(is_lost(&hub, &edge), is_lost(&edge, &hub));
+        tokio::join!(serves(&hub, &hub), serves(&edge, &edge));
+        home.mend();
+        recover(&hub, &edge, "a cut").await;
+
+        drop(hub);
+        serves(&edge, &edge).await;
+        let hub = net.node(&public, "core", "").await;
+        recover(&hub, &edge, "the hub's return").await;
+    });
+}
