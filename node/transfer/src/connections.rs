@@ -252,9 +252,9 @@ async fn connect_tls(
     addrs: &[SocketAddr],
 ) -> Result<pool::Connection, TransferError> {
     let failures = inner.paths.failures(&node);
-    let dialled = match inner.paths.relay(&node).filter(|_| alpn != Alpn::Relay) {
-        None => dial::dial_tls(inner, node, alpn, &capped(addrs), &pool.cutter()).await,
-        Some(_) => {
+    let dialled = match alpn == Alpn::Relay || inner.paths.is_dialled(&node) {
+        true => dial::dial_tls(inner, node, alpn, &capped(addrs), &pool.cutter()).await,
+        false => {
             dial::dial_pipe(inner, node, alpn, &pool.cutter()).await.map(|(connection, via)| {
                 inner.paths.moved(&node, via);
                 connection

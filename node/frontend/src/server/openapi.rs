@@ -142,6 +142,7 @@ fn post(id: &str, summary: &str, request: &str, schema: Value, error: &str) -> V
             "200": answer("Success", "application/json", &schema),
             "400": refusal("The request is invalid; the error names the field"),
             "401": refusal("The API key is missing or invalid"),
+            "403": refusal("The tenant is bound to other sites"),
             "404": refusal("The model is not served"),
             "413": refusal("The body is too large"),
             "429": refusal("The tenant's quota is used up; see Retry-After"),

@@ -64,9 +64,9 @@ impl Paths {
         paths.get(node).is_some_and(|path| !path.no_path && path.can_relay.is_some())
     }
 
-    /// A peer's newest pipe goes another way.
+    /// A peer's newest pipe goes another way. A direct path that was found meanwhile stays.
     pub(crate) fn moved(&self, node: &NodeId, via: Via) {
-        self.with(node, |path| path.via = Some(via));
+        self.with(node, |path| path.via = path.via.filter(|it| it.relay().is_none()).or(Some(via)));
     }
 
     /// The peers that can be dialled and `fit`, in the order of relays for `node`.
