@@ -29,6 +29,8 @@ pub const RECORD_BYTES: u64 = 256;
 /// Records remembered as refused or dropped for want of room, all kinds together; what is beyond is
 /// pushed, and refused, again.
 pub const REFUSED_MAX: usize = 65_536;
+/// For how long. A peer that still has such a record then pushes it once more.
+pub const REFUSED_FOR: Span = Span::secs(600);
 /// Operations that the disk has not answered; more wait here.
 pub const DISK_OPS_MAX: usize = 4096;
 /// Bytes of values in them, and one record more; a record waits in the table as it is.

@@ -2,6 +2,7 @@
 //!
 //! It counts as held when owners compare: else those that have it would push it again with each
 //! comparison, for ever. Nobody is told that it is durable here; but nothing older is taken.
+//! It is forgotten after a while, because peers have mostly dropped it too, and all would go on comparing it.
 
 use crate::config::REFUSED_MAX;
 use crate::table::bucket_ends;
@@ -17,6 +18,8 @@ pub(crate) type Place = (RecordKind, bool, Time, RecordId);
 pub(crate) struct Refusal {
     pub(crate) place: Place,
     pub(crate) version: Version,
+    /// When it is forgotten.
+    pub(crate) until: Time,
     /// What it would take.
     pub(crate) bytes: u64,
     /// [`protocol::state::mix`] of it.
@@ -33,14 +36,14 @@ pub(crate) struct Refused {
 
 impl Refused {
     pub(crate) fn insert(&mut self, refusal: Refusal) {
-        let (.., end, id) = refusal.place;
+        let (.., id) = refusal.place;
         if self.version(&id).is_some_and(|version| version > refusal.version) {
             return;
         }
         self.remove(&id);
         if self.by_id.len() < REFUSED_MAX {
             self.places.insert(refusal.place);
-            self.ends.insert((end, id));
+            self.ends.insert((refusal.until, id));
             self.by_id.insert(id, refusal);
         }
     }
@@ -49,7 +52,7 @@ impl Refused {
     pub(crate) fn remove(&mut self, id: &RecordId) -> bool {
         let Some(refusal) = self.by_id.remove(id) else { return false };
         self.places.remove(&refusal.place);
-        self.ends.remove(&(refusal.place.2, *id));
+        self.ends.remove(&(refusal.until, *id));
         true
     }
 

@@ -308,7 +308,7 @@ impl State {
                 // What the peer pushed is old: it gets what is newer.
                 Copy::Older(_) => self.sync.enqueue(now, from, id),
                 // It counts as held from now on, or the peer would go on pushing it.
-                Copy::NoRoom(place) => self.table.refuse(place, version, bytes),
+                Copy::NoRoom(place) => self.table.refuse(now, place, version, bytes),
             }
         }
     }

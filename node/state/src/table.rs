@@ -1,6 +1,6 @@
 //! The records held here, by name, by end of life, and by what goes first where there is no room.
 
-use crate::config::{Limit, RECORD_BYTES};
+use crate::config::{Limit, RECORD_BYTES, REFUSED_FOR};
 use crate::counters::{Held, Stats};
 use crate::refused::{Place, Refusal, Refused};
 use protocol::id::NodeId;
@@ -257,10 +257,11 @@ impl Table {
     }
 
     /// Remembers what there is no room for.
-    pub(crate) fn refuse(&mut self, place: Place, version: Version, bytes: u64) {
+    pub(crate) fn refuse(&mut self, now: Time, place: Place, version: Version, bytes: u64) {
         let mix = protocol::state::mix(&place.3, &version);
         self.changed.insert(place.3.key.place[0]);
-        self.refused.insert(Refusal { place, version, bytes: bytes + RECORD_BYTES, mix });
+        let until = place.2.min(now + REFUSED_FOR);
+        self.refused.insert(Refusal { place, version, until, bytes: bytes + RECORD_BYTES, mix });
     }
 
     /// Takes a record that lives. `evicted` gets what goes for it.
@@ -315,7 +316,7 @@ impl Table {
         };
         for goes in victims {
             if let Some(entry) = self.let_go(now, &goes, evicted) {
-                self.refuse(entry.place(goes), entry.version, entry.value.len() as u64);
+                self.refuse(now, entry.place(goes), entry.version, entry.value.len() as u64);
                 self.displaced += u64::from(!entry.deleted);
                 evicted.push(goes);
             }

@@ -115,6 +115,16 @@ fn what_went_for_room_is_remembered_until_it_would_find_some() {
 }
 
 #[test]
+fn a_full_table_remembers_only_what_went_lately() {
+    let mut table = table(2, 1 << 20);
+    for minute in 0..100 {
+        take(&mut table, minute * 60, record(minute as u8, 1, 5, 86_400));
+        table.reconsider(Time::ZERO + Span::secs(minute * 60));
+    }
+    assert_eq!(table.refused.range(bucket_ends(0).0, bucket_ends(255).1).count(), 10);
+}
+
+#[test]
 fn bytes_are_limited_too_and_counted_right() {
     let mut table = table(100, 4 * (1000 + RECORD_BYTES));
     for name in 1..=4 {
