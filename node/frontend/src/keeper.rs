@@ -356,7 +356,11 @@ async fn apart<T: Send + 'static>(
     let core = CORES.acquire().await;
     let failed =
         |_| ApiError::new(Kind::Failed, "processing a stored response failed unexpectedly");
-    Ok(tokio::task::spawn_blocking(move || (work(), core)).await.map_err(failed)?.0)
+    let work = move || {
+        let _core = core;
+        work()
+    };
+    tokio::task::spawn_blocking(work).await.map_err(failed)
 }
 
 impl Record {
