@@ -19,7 +19,7 @@ fn towards(peer: SocketAddr) -> io::Result<IpAddr> {
 /// `join`. Without peers, those of the last such join count. The address is found anew each time, as DHCP may change it.
 pub(super) fn choose(dir: &mut DataDir, peers: &[SocketAddr]) -> Result<(), CliError> {
     let cluster = &mut dir.config.cluster;
-    if cluster.is_listen_set || !cluster.advertise.is_empty() {
+    if cluster.is_listen_set {
         return Ok(());
     }
     let peers: Vec<SocketAddr> = match peers {
@@ -28,6 +28,13 @@ pub(super) fn choose(dir: &mut DataDir, peers: &[SocketAddr]) -> Result<(), CliE
         }
         _ => peers.iter().copied().filter(|peer| !peer.ip().is_loopback()).collect(),
     };
+    // It may be the end of a tunnel, which must stay on loopback.
+    if !peers.is_empty() && !cluster.advertise.is_empty() {
+        tracing::warn!(
+            "this node advertises an address but listens on loopback, where forwarded ports do not arrive; give --listen too"
+        );
+        return Ok(());
+    }
     let Some(found) = peers.iter().copied().map(towards).reduce(Result::or) else { return Ok(()) };
     let ip = found.map_err(|error| {
         CliError::new(

@@ -131,5 +131,6 @@ async fn a_full_cluster_names_its_limit() {
     .await;
     let file = bench.file("token", text.as_str().unwrap());
     let late = bench.run(&format!("join {peer} --token-file {file} {}", options("late")));
-    late.refused_with(1, &["limit of 256 members", "nodes remove"]);
+    let (error, help) = late.refused(1);
+    assert!(error.contains("limit of 256 members") && help.contains("nodes remove"), "{late:?}");
 }

@@ -113,8 +113,8 @@ fn neighbours_that_tell_only_forwarded_ports_meet_at_the_hub_and_outlast_a_new_a
             let (public, home) = (net.public_host(), net.home(Nat::Symmetric));
             let hosts = [17_600, 17_610].map(|port| net.home_host(&home, Some(port)));
             let hub = net.node(&public, "core", "").await;
-            let a = net.node(&hosts[0], "shop", &home.advertise(17_600)).await;
-            let b = net.node(&hosts[1], "shop", &home.advertise(17_610)).await;
+            let a = net.node(&hosts[0], "shop", &home.advertise(0, 17_600)).await;
+            let b = net.node(&hosts[1], "shop", &home.advertise(1, 17_610)).await;
             are_one_cluster(&[&hub, &a, &b]).await;
             goes(&hub, &a, "quic").await;
             goes(&a, &b, "relay").await;

@@ -167,9 +167,13 @@ impl Internet {
 }
 
 impl Home {
-    /// The flag for a node whose ports are forwarded.
-    pub(super) fn advertise(&self, port: u16) -> String {
-        format!("--advertise {PUBLIC}.{}:{port}", self.number.get())
+    /// The flags for its `nth` node, to which ports are forwarded.
+    pub(super) fn advertise(&self, nth: u8, port: u16) -> String {
+        format!(
+            "--listen {LAN}.{}:7600 --advertise {PUBLIC}.{}:{port}",
+            10 + nth,
+            self.number.get()
+        )
     }
 
     /// The router gets another public address, which ends its mappings.
