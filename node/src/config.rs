@@ -123,9 +123,6 @@ pub(crate) struct ClusterConfig {
     /// Listener, UDP and TCP.
     #[serde(deserialize_with = "sockets::one")]
     pub(crate) listen: SocketAddr,
-    /// The file, a variable or a flag has given `listen`.
-    #[serde(skip)]
-    pub(crate) is_listen_set: bool,
     /// Addresses others use; empty means the listener's own.
     #[serde(deserialize_with = "sockets::list")]
     pub(crate) advertise: Vec<SocketAddr>,
@@ -247,7 +244,6 @@ impl Default for ClusterConfig {
     fn default() -> Self {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], CLUSTER_PORT)),
-            is_listen_set: false,
             advertise: Vec::new(),
             secret_file: None,
         }
@@ -336,11 +332,7 @@ impl Config {
                         "check the path of the configuration file",
                     )
                 })?;
-                let mut config = parse(&text, file)?;
-                let table: toml::Table = text.parse().unwrap_or_default();
-                config.cluster.is_listen_set =
-                    table.get("cluster").and_then(|it| it.get("listen")).is_some();
-                config
+                parse(&text, file)?
             }
         };
         config.expand_paths();
@@ -425,7 +417,6 @@ impl Config {
         self.http.require_keys |= args.require_keys;
         self.http.insecure |= args.insecure_http;
         set(&mut self.cluster.listen, args.listen.as_ref());
-        self.cluster.is_listen_set |= args.listen.is_some();
         if !args.advertise.is_empty() {
             self.cluster.advertise.clone_from(&args.advertise);
         }

@@ -13,6 +13,7 @@ use crate::cluster::join;
 use crate::cluster::membership::Membership;
 use crate::config::{JoinArgs, NodeArgs};
 use crate::data_dir::DataDir;
+use crate::database::{get, put};
 use common::{CliError, entropy};
 use std::net::SocketAddr;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -33,6 +34,16 @@ async fn run(
             "this cluster was not created from cluster.secret_file, and goes on with its own secret; a \
              new cluster with that file will not find its objects"
         );
+    }
+    let site = &dir.config.node.site;
+    let before: Option<String> = get(&dir.records, "cluster", b"site")?;
+    if before.as_ref() != Some(site) {
+        if let Some(before) = before {
+            tracing::warn!(
+                "this node has moved from the site {before:?} to {site:?}; if it should not, give --site"
+            );
+        }
+        put(&dir.records, "cluster", b"site", site)?;
     }
     run::run(dir, membership, peer, hangups).await
 }

@@ -10,13 +10,18 @@ const NAME_MAX: usize = 256;
 
 /// Why a tenant cannot be bound to these sites.
 pub fn check_sites(sites: &[String]) -> Result<(), String> {
-    let fits = |it: &String| (1..=NAME_MAX).contains(&it.len()) && !it.contains(char::is_control);
-    match sites.len() <= SITES_MAX && sites.iter().all(fits) {
-        true => Ok(()),
-        false => {
-            Err(format!("give at most {SITES_MAX} sites, each a name of 1 to {NAME_MAX} bytes"))
-        }
+    // Lists of sites are written with commas, and `none` is the empty one.
+    let fits = |it: &String| {
+        (1..=NAME_MAX).contains(&it.len())
+            && it != "none"
+            && !it.contains(|c: char| c == ',' || c.is_control())
+    };
+    if sites.len() <= SITES_MAX && sites.iter().all(fits) {
+        return Ok(());
     }
+    Err(format!(
+        "give at most {SITES_MAX} sites, each a name of 1 to {NAME_MAX} bytes on one line, without commas and other than `none`"
+    ))
 }
 
 /// The sites of each tenant that is bound.

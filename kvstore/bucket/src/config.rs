@@ -30,9 +30,11 @@ fn is_plain_http(endpoint: &str) -> Result<bool, &'static str> {
     if endpoint.contains(char::is_whitespace) {
         return Err("the endpoint has a space in it");
     }
+    if !["http://", "https://"].iter().any(|it| endpoint.to_lowercase().starts_with(it)) {
+        return Err("the endpoint must begin with http:// or https://");
+    }
     let url =
-        reqwest::Url::parse(endpoint).ok().filter(|it| matches!(it.scheme(), "http" | "https"));
-    let url = url.ok_or("the endpoint must begin with http:// or https://")?;
+        reqwest::Url::parse(endpoint).map_err(|_| "the endpoint's host or port is not valid")?;
     match url.password() {
         Some(_) => Err("the endpoint has a password; credentials belong in the environment"),
         None => Ok(url.scheme() == "http"),
@@ -74,7 +76,8 @@ impl Config {
             return Ok((Box::new(store), Path::default()));
         }
         let url = reqwest::Url::parse(&self.url).ok().filter(reqwest::Url::has_host);
-        let url = url.ok_or("url does not begin with a scheme and ://")?;
+        let url =
+            url.ok_or("url does not begin with a scheme and ://, and the name of a bucket")?;
         if url.password().is_some() || url.query().is_some() {
             return Err(
                 "the URL has a password or a query; credentials belong in the environment".into()

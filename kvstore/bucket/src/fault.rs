@@ -6,8 +6,10 @@ use std::error::Error;
 const CAUSE_MAX: usize = 300;
 
 /// Words in a cause, and their remedy.
-const REMEDIES: [(&[&str], &str); 6] = [
+const REMEDIES: [(&[&str], &str); 8] = [
     (&["SlowDown", "429 ", "503 "], "the store throttles, so raise its limits if this lasts"),
+    (&["InvalidContentType"], "the store has no TLS, so begin its endpoint with http://"),
+    (&["NoSuchKey"], "take the bucket's name out of the endpoint"),
     (&["NoSuchBucket", "ContainerNotFound", "404 "], "create the bucket, or mend bucket.url"),
     (
         &["SignatureDoesNotMatch", "InvalidAccessKeyId", "AuthenticationFailed", "Token", "401 "],

@@ -252,7 +252,7 @@ impl From<Refusal> for ApiError {
         let message = match &refusal {
             Refusal::Gone => LOST.to_owned(),
             Refusal::NoTarget { .. } => format!(
-                "{refusal}, or not the one that nvext.target names; retry, or see `dynamo-node status`"
+                "{refusal}, or none that nvext.target and the tenant's sites allow; retry, or see `dynamo-node status`"
             ),
             other => other.to_string(),
         };

@@ -22,7 +22,7 @@ use protocol::id::{NodeId, SessionId, TenantId};
 use protocol::kv::{Blocks, BucketReport, Call, Done, Order, PIN_MAX, Reply, Row, Tombstone};
 use protocol::time::Span;
 use protocol::wire::handshake::VERSION_6;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(crate) struct BlockRoutes {
@@ -189,7 +189,7 @@ impl BlockRoutes {
                 .iter()
                 .any(Result::is_ok)
                 .then(|| if is_swept { "confirmed" } else { "pending" }.into()),
-            warnings: warnings.collect::<BTreeSet<_>>().into_iter().cloned().collect(),
+            warnings: warnings.cloned().collect(),
             ..Receipt::default()
         }
     }

@@ -82,7 +82,7 @@ fn span(duration: Duration) -> Span {
 
 pub(crate) fn unusable(why: impl std::fmt::Display) -> CliError {
     let help = "give bucket.url as s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or a \
-        folder, and bucket.keep_days as 1 or more; `dynamo-node config` shows the options";
+        folder, an endpoint as http://HOST:PORT, and bucket.keep_days as 1 or more; `dynamo-node config` shows the options";
     CliError::usage(format!("[bucket] cannot be used: {why}"), help)
 }
 
@@ -135,10 +135,16 @@ impl Bucket {
 
     /// The purges whose objects may be left, and what is wrong with the bucket.
     pub(crate) async fn report(&self) -> BucketReport {
-        let _ = tokio::time::timeout(REPORT_WITHIN, self.look()).await;
+        let is_silent = tokio::time::timeout(REPORT_WITHIN, self.look()).await.is_err();
+        let mut warnings = self.store.warnings();
+        if is_silent && warnings.is_empty() {
+            warnings.push("the bucket does not answer; check its store".into());
+        }
+        let member = self.cluster.members.id.short();
+        let warnings = warnings.iter().map(|it| format!("on {member}, {it}")).collect();
         let swept = self.swept.load(Ordering::Relaxed);
         let open = self.cluster.purges.purges().after(swept).iter().map(|it| it.id).collect();
-        BucketReport { open, warnings: self.store.warnings() }
+        BucketReport { open, warnings }
     }
 
     /// The purges so far, unless this member or another has swept them out.

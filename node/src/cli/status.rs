@@ -57,11 +57,14 @@ fn overview(status: &Status) -> Vec<String> {
             node.blocks.nvme.to_string(),
             cell(node.wire),
             cell(node.address.as_ref()),
+            cell(Some(&node.site).filter(|it| !it.is_empty())),
             if engines.is_empty() { "none".to_owned() } else { engines.join(", ") },
         ]
     };
-    let heads =
-        ["node", "state", "http", "boot", "engine", "dram", "nvme", "wire", "address", "engines"];
+    let heads = [
+        "node", "state", "http", "boot", "engine", "dram", "nvme", "wire", "address", "site",
+        "engines",
+    ];
     let mut lines = vec![
         format!("cluster {}", status.cluster),
         table(&heads, status.nodes.iter().map(row), 3..8),
@@ -151,16 +154,17 @@ mod tests {
         assert_eq!(
             old[1..3],
             [
-                "node       state  http        boot  engine  dram   nvme  wire  address  engines",
-                "01234567*  alive  http://a:1     1      20   300  40000     -  -        none",
+                "node       state  http        boot  engine  dram   nvme  wire  address  site  engines",
+                "01234567*  alive  http://a:1     1      20   300  40000     -  -        -     none",
             ]
         );
         status["nodes"][0]["address"] = json!("10.0.0.1:7600");
         status["nodes"][0]["wire"] = json!(6);
+        status["nodes"][0]["site"] = json!("eu");
         status["wire"] = json!({"version": 6, "min": 5, "level": 5});
         status["warnings"] = json!(["this node is alone"]);
         let new = lines(&status);
-        assert!(new[2].ends_with("40000     6  10.0.0.1:7600  none"), "{new:?}");
+        assert!(new[2].ends_with("40000     6  10.0.0.1:7600  eu    none"), "{new:?}");
         assert_eq!(
             new[old.len()..],
             ["wire: version 6 (oldest spoken: 5), site level 5", "warning: this node is alone"]

@@ -1,8 +1,10 @@
 //! Where a node listens that has joined another machine without being told.
 
+use crate::config::NodeArgs;
 use crate::data_dir::DataDir;
 use crate::database::{get, put};
 use common::CliError;
+use common::files::read_text;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -15,11 +17,19 @@ fn towards(peer: SocketAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
+/// Whether a flag, a variable or the file gives `cluster.listen`, be it with the default's value.
+fn is_set(args: &NodeArgs) -> bool {
+    let file =
+        args.config.as_ref().and_then(|file| read_text(file).ok()?.parse::<toml::Table>().ok());
+    args.listen.is_some()
+        || file.is_some_and(|it| it.get("cluster").and_then(|it| it.get("listen")).is_some())
+}
+
 /// Moves the cluster listener from loopback, from which nothing leaves, to the address that leads to the `peers` of
 /// `join`. Without peers, those of the last such join count. The address is found anew each time, as DHCP may change it.
 pub(super) fn choose(dir: &mut DataDir, peers: &[SocketAddr]) -> Result<(), CliError> {
     let cluster = &mut dir.config.cluster;
-    if cluster.is_listen_set {
+    if is_set(&dir.args) {
         return Ok(());
     }
     let peers: Vec<SocketAddr> = match peers {

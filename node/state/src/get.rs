@@ -159,11 +159,11 @@ impl State {
             // With all that live and all but one of those that may, no safe write is overlooked, even
             // if the disk of one of its owners was lost.
             let is_copy = newest.is_some_and(|newest| !newest.deleted);
+            // A site of one node has the only copy.
+            let is_sure = missing <= 1 && missing < near.len();
             return match newest {
-                Some(_) if is_copy || missing <= 1 => {
-                    self.answer_newest(now, op, missing <= 1, out);
-                }
-                None if missing <= 1 => self.end_read(now, op, true, out),
+                Some(_) if is_copy || is_sure => self.answer_newest(now, op, is_sure, out),
+                None if is_sure => self.end_read(now, op, true, out),
                 _ => self.without_the_silent(now, op, out),
             };
         }

@@ -95,7 +95,9 @@ impl Command {
                 let version = access.keyring.next_version(&tenant);
                 Order::Tenant(tenant, version, settings)
             }
-            Self::Sites(tenant, sites) => {
+            Self::Sites(tenant, mut sites) => {
+                sites.sort();
+                sites.dedup();
                 check_name(&tenant.0).and(check_sites(&sites)).map_err(Refusal::Other)?;
                 let version = access.keyring.next_version(&tenant);
                 Order::Sites(tenant, version, sites)

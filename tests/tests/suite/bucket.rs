@@ -204,6 +204,8 @@ fn a_url_or_endpoint_that_cannot_work_is_refused_at_the_start() {
     for (right, wrong, words) in [
         ("http://", "", "must begin with http"),
         ("http://", "http://me:hidden@", "has a password"),
+        ("http://", "http:/", "must begin with http"),
+        (":1", ":90000", "host or port"),
         (":1", ":1/a b", "has a space"),
         ("s3://", "s3:/", "a scheme and ://"),
         ("s3://", "s3//", "a scheme and ://"),

@@ -6,14 +6,15 @@ use crate::prompts::text;
 use load::fleet::NodeOptions;
 use serde_json::json;
 
+fn node(site: &str, more: &str) -> NodeOptions {
+    let mut node = storing(more);
+    node.args.extend(["--site".into(), site.into()]);
+    node
+}
+
 /// Two nodes in `eu`, then two in `us`.
 async fn two_sites(more: &str) -> Cluster {
-    let node = |site: &str| {
-        let mut node: NodeOptions = storing(more);
-        node.args.extend(["--site".into(), site.into()]);
-        node
-    };
-    Cluster::mixed(["eu", "eu", "us", "us"].map(node).into()).await
+    Cluster::mixed(["eu", "eu", "us", "us"].map(|site| node(site, more)).into()).await
 }
 
 #[tokio::test]
@@ -81,5 +82,20 @@ async fn stored_responses_stay_in_their_site_and_outlast_the_binding() {
     cluster.report(0, "tenants set local --sites none");
     for id in ids {
         assert_eq!(cluster.get(3, &format!("/v1/responses/{id}")).await["id"], id);
+    }
+}
+
+#[tokio::test]
+async fn a_response_whose_site_is_down_is_unavailable_and_not_absent() {
+    let mut cluster = Cluster::mixed(["eu", "us"].map(|site| node(site, "")).into()).await;
+    cluster.report(0, "tenants set local --sites eu,us");
+    let body = json!({"model": cluster.model, "input": "Hi", "max_output_tokens": 2});
+    let response = cluster.post(0, "/v1/responses", &body).await.1;
+    let url = cluster.url(1, &format!("/v1/responses/{}", response["id"].as_str().unwrap()));
+    let dead = cluster.id(0);
+    cluster.fleet.node_mut(0).kill9().await.unwrap();
+    cluster.sees(1, &dead, "dead").await;
+    for request in [cluster.http.get(&url), cluster.http.delete(&url)] {
+        assert_eq!(request.send().await.unwrap().status(), 503);
     }
 }
