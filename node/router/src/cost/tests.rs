@@ -343,14 +343,13 @@ fn a_path_to_another_site_is_slow_until_it_is_measured() {
     let (mut world, names) = (World::new(2, Params::default()), prompt(1, 0, 4_000));
     world.load(0, |load| load.prefill_rate = 1_000.0);
     world.cache(1, &names, 3_200);
-    // Even over a slow path, a part is fetched while the rest is computed.
-    let fetches_most =
-        |world: &World| candidate(world, 0, &names, 4_000).estimate.peer_tokens > 1_600;
-    assert!(fetches_most(&world));
+    world.path(1, 0.0, 0.0);
+    let fetches = |world: &World| candidate(world, 0, &names, 4_000).estimate.peer_tokens > 0;
+    assert!(fetches(&world));
     world.change(1, |view| view.contact.site = "far".into());
-    assert!(!fetches_most(&world));
+    assert!(!fetches(&world));
     world.path(1, 40.0, 0.0);
-    assert!(!fetches_most(&world));
+    assert!(!fetches(&world));
     world.path(1, 40.0, 100e6);
-    assert!(fetches_most(&world));
+    assert!(fetches(&world));
 }
