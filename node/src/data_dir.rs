@@ -142,6 +142,19 @@ impl DataDir {
         self.keypair.node()
     }
 
+    /// Saves the site, and warns if it has changed: a forgotten `--site` would move the node without a word.
+    pub(crate) fn note_site(&self) -> Result<(), CliError> {
+        let site = &self.config.node.site;
+        match get::<String>(&self.records, "cluster", b"site")? {
+            Some(before) if before == *site => return Ok(()),
+            Some(before) => tracing::warn!(
+                "this node has moved from the site {before:?} to {site:?}; if it should not, give --site"
+            ),
+            None => {}
+        }
+        put(&self.records, "cluster", b"site", site)
+    }
+
     /// Where others reach this node.
     pub(crate) fn contact(&self) -> Contact {
         let cluster = &self.config.cluster;

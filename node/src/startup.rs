@@ -13,7 +13,6 @@ use crate::cluster::join;
 use crate::cluster::membership::Membership;
 use crate::config::{JoinArgs, NodeArgs};
 use crate::data_dir::DataDir;
-use crate::database::{get, put};
 use common::{CliError, entropy};
 use std::net::SocketAddr;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -35,16 +34,7 @@ async fn run(
              new cluster with that file will not find its objects"
         );
     }
-    let site = &dir.config.node.site;
-    let before: Option<String> = get(&dir.records, "cluster", b"site")?;
-    if before.as_ref() != Some(site) {
-        if let Some(before) = before {
-            tracing::warn!(
-                "this node has moved from the site {before:?} to {site:?}; if it should not, give --site"
-            );
-        }
-        put(&dir.records, "cluster", b"site", site)?;
-    }
+    dir.note_site()?;
     run::run(dir, membership, peer, hangups).await
 }
 

@@ -158,9 +158,9 @@ impl State {
             let missing = near.iter().filter(|node| !read.answers.contains_key(*node)).count();
             // With all that live and all but one of those that may, no safe write is overlooked, even
             // if the disk of one of its owners was lost.
-            let is_copy = newest.is_some_and(|newest| !newest.deleted);
-            // A site of one node has the only copy.
+            // At least one must answer, because a record's site may have only one node.
             let is_sure = missing <= 1 && missing < near.len();
+            let is_copy = newest.is_some_and(|newest| !newest.deleted);
             return match newest {
                 Some(_) if is_copy || is_sure => self.answer_newest(now, op, is_sure, out),
                 None if is_sure => self.end_read(now, op, true, out),

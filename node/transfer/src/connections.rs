@@ -252,7 +252,7 @@ async fn connect_tls(
     addrs: &[SocketAddr],
 ) -> Result<pool::Connection, TransferError> {
     let failures = inner.paths.failures(&node);
-    let dialled = match alpn == Alpn::Relay || inner.paths.is_dialled(&node) {
+    let dialled = match alpn == Alpn::Relay || inner.paths.takes_tcp(&node) {
         true => dial::dial_tls(inner, node, alpn, &capped(addrs), &pool.cutter()).await,
         false => {
             dial::dial_pipe(inner, node, alpn, &pool.cutter()).await.map(|(connection, via)| {

@@ -25,9 +25,9 @@ pub enum Request {
     Connect(NodeId, Service),
     /// This stream is the pipe of the call with this number.
     Accept(u64),
-    /// From a relay to a member that it can dial, and that so has no uplink: this stream is a pipe.
+    /// This stream is a pipe, from a relay to a member that has no uplink because it can be dialled.
     Deliver(Service),
-    /// Tell me where this member's packets come from, and it where mine do. An [`Answer`] comes back.
+    /// Asks the relay to tell the sender and this member each other's public address. An [`Answer`] comes back.
     Meet(NodeId),
 }
 

@@ -29,7 +29,7 @@ const MEASURE_BLOCKS: [u32; 4] = [1, 2, 4, 8];
 /// Begins to make connections until there are `wanted`, unless that is under way or has just failed.
 pub(crate) fn grow(inner: &Arc<Inner>, pool: &Arc<Pool>, addrs: &[SocketAddr], wanted: usize) {
     let paused = pool.known().paused_until.is_some_and(|until| until > clock::now())
-        || !inner.paths.is_dialled(&pool.node);
+        || !inner.paths.takes_tcp(&pool.node);
     let mut missing = 0;
     let begins = pool.state.send_if_modified(|state| {
         missing = wanted.min(inner.bulk.connections).saturating_sub(state.open);

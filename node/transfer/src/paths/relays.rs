@@ -45,8 +45,8 @@ impl Paths {
         self.with(node, |path| path.via?.relay())
     }
 
-    /// False for a peer that was last reached through a relay or a hole, neither of which takes TCP.
-    pub(crate) fn is_dialled(&self, node: &NodeId) -> bool {
+    /// False for a peer that was last reached through a relay or a hole.
+    pub(crate) fn takes_tcp(&self, node: &NodeId) -> bool {
         self.with(node, |path| !matches!(path.via, Some(Via::Relay(_) | Via::Hole)))
     }
 
@@ -59,7 +59,7 @@ impl Paths {
     }
 
     /// Whether a peer can be dialled at its own address, and knows pipes.
-    pub(crate) fn can_relay(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_dialable(&self, node: &NodeId) -> bool {
         let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
         paths.get(node).is_some_and(|path| !path.no_path && path.can_relay.is_some())
     }

@@ -1,4 +1,5 @@
-//! The side of a relay: it keeps members' uplinks, and joins two streams into a pipe.
+//! The side of a relay: it keeps members' uplinks, joins two streams into a pipe, and tells two members each other's
+//! public addresses.
 
 use super::{pipe, uplink};
 use crate::stream::Stream;
@@ -77,7 +78,7 @@ async fn handle(
                 return pipe::write(&mut pipe, &Answer::Busy).await;
             };
             let called = match call(inner, node, service).await {
-                Err(Answer::NoUplink) if inner.paths.can_relay(&node) => {
+                Err(Answer::NoUplink) if inner.paths.is_dialable(&node) => {
                     let opening = pipe::open(inner, node, Request::Deliver(service));
                     timeout(ACCEPT_WITHIN, opening).await.ok().flatten().ok_or(Answer::Silent)
                 }

@@ -63,8 +63,10 @@ async fn take(
         Call::Meet(node, address) => {
             inner.host.is_member(&node).then_some(())?;
             inner.paths.set_hole(&node, address);
-            // Dialling that member has made the hole already.
-            (!inner.paths.can_relay(&node)).then_some(())?;
+            // This node's own connections to that member keep its router open.
+            if inner.paths.is_dialable(&node) {
+                return None;
+            }
             connections::try_udp(&inner, node, Alpn::Serve, &[]).await
         }
     }
