@@ -6,18 +6,19 @@ use crate::cluster::members::Members;
 use crate::cluster::network::Command;
 use crate::config::Config;
 use frontend::{Counted, Keys};
-use gossip::Quotas;
+use gossip::{Quotas, Teller};
 use parking_lot::Mutex;
 use protocol::access::Role;
 use protocol::event::MemberState;
 use protocol::id::{NodeId, TenantId};
-use protocol::tenant::{Amounts, Report, Setting, Settings};
+use protocol::tenant::{Amounts, Report, Setting, Settings, Used};
 use protocol::wire::gossip::Direct;
 use protocol::wire::handshake::VERSION_6;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
+use wiring::Input;
 
 /// Between two reports while a tenant with a quota is active. Others admit requests unaware for so long.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
@@ -120,10 +121,17 @@ impl Tenants {
 
     pub(crate) fn hear(&self, from: NodeId, Report { incarnation, key_file, used }: Report) {
         self.key_files.lock().insert(from, key_file);
-        self.quotas.lock().hear(self.clock.now(), (from, incarnation), used);
+        self.quotas.lock().hear(self.clock.now(), &Teller::Node(from, incarnation), used);
+        if self.members.is_gateway() {
+            self.active.notify_one();
+        }
     }
 
-    /// Tells the other members what this node's tenants use.
+    pub(crate) fn hear_site(&self, site: String, used: Vec<Used>) {
+        self.quotas.lock().hear(self.clock.now(), &Teller::Site(site), used);
+    }
+
+    /// Tells the mesh what this node's tenants use, and other sites what this site's do.
     pub(crate) async fn report(self: Arc<Self>) {
         let mut told = (None, Instant::now());
         loop {
@@ -137,13 +145,21 @@ impl Tenants {
                     Box::new(Report { incarnation: self.members.incarnation, key_file, used });
                 for view in self.members.views.read().values() {
                     let is_up = !matches!(view.state, MemberState::Dead | MemberState::Left);
-                    if is_up && view.node != self.members.id && view.version > Some(VERSION_6) {
+                    if is_up
+                        && !view.is_remote()
+                        && view.node != self.members.id
+                        && view.version > Some(VERSION_6)
+                    {
                         self.dispatcher.to_network(Command::Direct(
                             view.node,
                             Direct::Tenants(report.clone()).into(),
                         ));
                     }
                 }
+            }
+            if self.members.is_gateway() {
+                let used = self.quotas.lock().of_site(self.clock.now());
+                self.dispatcher.send(Input::Gossip(gossip::In::Tenants(used)));
             }
             let is_idle = self.quotas.lock().is_empty();
             match is_idle {

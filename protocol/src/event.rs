@@ -8,6 +8,7 @@ use crate::plan::Profile;
 use crate::sign::{Keypair, Signature};
 use crate::time::Span;
 use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, SocketAddr};
 
 mod buckets;
 
@@ -293,6 +294,11 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
+    /// Whether its node signed it.
+    pub fn is_genuine(&self) -> bool {
+        self.signature.verify(&self.node, &self.signed_bytes())
+    }
+
     /// What the signature covers: a context string and all other fields, canonically encoded.
     pub fn signed_bytes(&self) -> Vec<u8> {
         let mut bytes = b"dynamo-node heartbeat 1".to_vec();
@@ -333,6 +339,18 @@ pub struct Contact {
     pub http: String,
     /// Site name.
     pub site: String,
+}
+
+impl Contact {
+    /// Whether one of its addresses looks public. That is only a guess at whether it can be dialled.
+    pub fn is_public(&self) -> bool {
+        let mut addresses = self.cluster.iter().filter_map(|it| it.parse::<SocketAddr>().ok());
+        addresses.any(|address| match address.ip() {
+            ip if ip.is_loopback() => false,
+            IpAddr::V4(ip) => !ip.is_private() && !matches!(ip.octets(), [100, 64..128, ..]),
+            IpAddr::V6(ip) => !ip.is_unique_local(),
+        })
+    }
 }
 
 /// What a node says of one engine: what it serves and how busy it is. All rates are measured.
@@ -393,6 +411,8 @@ pub struct MemberView {
     pub incarnation: Incarnation,
     /// How it is.
     pub state: MemberState,
+    /// How it is heard.
+    pub peering: Peering,
     /// The wire version agreed with this incarnation; `None` before its `Hello`.
     pub version: Option<u16>,
     /// Where.
@@ -407,7 +427,24 @@ pub struct MemberView {
     pub blocks: [u64; 3],
 }
 
+/// How a node hears a member.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub enum Peering {
+    /// It sends its heartbeats and block events here, as members of the same site and of older releases do.
+    #[default]
+    Mesh,
+    /// It is remote, and one of the few gossip connections between sites leads to it.
+    Link,
+    /// It is remote, and known only from its gateways' summaries.
+    None,
+}
+
 impl MemberView {
+    /// Whether it is outside the mesh.
+    pub fn is_remote(&self) -> bool {
+        self.peering != Peering::Mesh
+    }
+
     /// The target of one of its engines.
     pub fn target(&self, engine: EngineId) -> Target {
         Target { node: self.node, incarnation: self.incarnation, engine, dp_rank: 0 }
@@ -427,6 +464,13 @@ pub enum MemberState {
     Left,
     /// Silent for too long.
     Dead,
+}
+
+impl MemberState {
+    /// Whether it was heard lately.
+    pub fn is_live(self) -> bool {
+        matches!(self, Self::Alive | Self::Draining)
+    }
 }
 
 #[cfg(test)]

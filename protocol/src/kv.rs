@@ -214,6 +214,8 @@ pub enum Call {
     Tables(Exchange),
     /// Answered by [`Reply::Bucket`]. Since version 7.
     Bucket,
+    /// A frame about records, from a remote member. Answered by an empty [`Reply::Done`]. Since version 7.
+    State(Box<crate::wire::state::StateFrame>),
 }
 
 /// What a member knows of its bucket, which need not be that of the others.

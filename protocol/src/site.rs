@@ -1,8 +1,13 @@
-//! Tenants that are bound to sites, and the site in which a stored response stays. Since wire version 7.
+//! The sizes of sites, tenants that are bound to some, and the site in which a stored response stays. Since wire
+//! version 7.
 
 use crate::id::{RequestId, TenantId};
 use std::collections::BTreeMap;
 
+/// Most members of a cluster.
+pub const NODES_MAX: usize = 1024;
+/// Most members of one site, because each is connected to all others and indexes their blocks.
+pub const SITE_NODES_MAX: usize = 256;
 /// Most sites of one tenant.
 const SITES_MAX: usize = 64;
 /// Longest name of a site in bytes.

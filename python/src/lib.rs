@@ -182,6 +182,7 @@ impl Router {
             node: self.worker(name)?,
             incarnation: LIFE,
             state: MemberState::Alive,
+            peering: Default::default(),
             version: None,
             contact: Contact::default(),
             profile: Profile::default(),

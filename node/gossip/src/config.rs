@@ -9,7 +9,7 @@ use protocol::trust::{MemberCert, Trust};
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
 
 /// Most members known at once, this node excluded.
-pub const MEMBERS_MAX: usize = 1024;
+pub const MEMBERS_MAX: usize = protocol::site::NODES_MAX;
 /// Hashes in one batch; more pending changes make more batches (about 300 KB each).
 pub const BATCH_HASHES: usize = 16_384;
 /// Batches of one origin that wait for an earlier one.

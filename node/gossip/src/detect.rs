@@ -89,6 +89,9 @@ impl Gossip {
     pub(crate) fn silence_allowed(&self, member: &Member) -> Span {
         if member.line.cut {
             CUT_SILENCE.min(self.config.suspect_after)
+        } else if member.remote.is_some() {
+            // A link shows life half as often.
+            self.config.suspect_after * 2
         } else if member.accusers.len() >= CONFIRMED {
             Span(self.config.suspect_after.0 / 2)
         } else {
@@ -132,8 +135,7 @@ impl Gossip {
             return false;
         };
         let (was, is) = (member.state, self.verdict(now, member));
-        let back = matches!(is, MemberState::Alive | MemberState::Draining)
-            && matches!(was, MemberState::Suspect | MemberState::Dead);
+        let back = is.is_live() && matches!(was, MemberState::Suspect | MemberState::Dead);
         // A longer limit is no sign of life.
         if was == is || (back && member.heard < now) {
             return false;
@@ -171,7 +173,11 @@ impl Gossip {
                 continue;
             };
             let gone = matches!(member.state, MemberState::Dead | MemberState::Left);
-            if gone && !member.forgotten && now.since(member.heard) >= forget_after {
+            if gone
+                && member.remote.is_none()
+                && !member.forgotten
+                && now.since(member.heard) >= forget_after
+            {
                 if member.incarnation != Incarnation::default() {
                     out.push(Out::Forget { node: *node, incarnation: member.incarnation });
                 }
@@ -187,7 +193,7 @@ impl Gossip {
     fn feel(&mut self, now: Time) {
         let half = Span(self.config.suspect_after.0 / 2);
         let (mut near, mut silent) = (0usize, 0usize);
-        for member in self.members.values() {
+        for (_, member) in self.meshed() {
             let counts =
                 member.is_ready() && !matches!(member.state, MemberState::Left | MemberState::Dead);
             near += usize::from(counts);

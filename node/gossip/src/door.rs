@@ -1,11 +1,14 @@
 //! What goes into the machine and what comes out.
 
+use crate::sites::Topology;
 use protocol::event::{
     BlockEvent, BucketDigests, Buckets, BucketsWanted, Contact, EngineReport, EventBatch,
     MemberView, Seq, Snapshot,
 };
 use protocol::id::{Incarnation, NodeId};
 use protocol::plan::{Announcement, Profile};
+use protocol::sketch;
+use protocol::tenant::Used;
 use protocol::trust::{MemberCert, Trust, UnixTime};
 use protocol::wire::gossip::{Direct, Published};
 use protocol::wire::handshake::Mismatch;
@@ -30,8 +33,12 @@ pub enum In {
     Profile(Box<Profile>),
     /// This node has placed a prompt.
     Placed(Box<Announcement>),
-    /// A direct stream to this node works now, either way.
+    /// What the whole site has used of the quotas, for the other sites.
+    Tenants(Vec<Used>),
+    /// A direct stream to this node works now.
     Connected(NodeId),
+    /// The same, if this node has dialled it at its own address.
+    Dialled(NodeId),
     /// It is gone.
     Disconnected(NodeId),
     /// A frame on a direct stream; `from` is what the connection proved.
@@ -165,6 +172,31 @@ pub enum Out {
         node: NodeId,
         /// Where.
         contact: Contact,
+    },
+    /// Dial a remote member once, and not through a relay.
+    Link {
+        /// Whom.
+        node: NodeId,
+        /// Where.
+        contact: Contact,
+    },
+    /// For the router: prefixes that remote members hold.
+    Sketch {
+        /// Whose summary says so.
+        author: NodeId,
+        /// They replace all that it has said.
+        is_whole: bool,
+        /// The prefixes.
+        changes: sketch::Changes,
+    },
+    /// Gateways or relays have changed.
+    Topology(Box<Topology>),
+    /// What another site has used of the quotas.
+    Tenants {
+        /// Which.
+        site: String,
+        /// By tenant.
+        used: Vec<Used>,
     },
     /// Close the connection.
     Close(NodeId),

@@ -13,6 +13,8 @@
 //! - A life of a node only gives way to a newer one, and [`Out::Forget`] names the old one first.
 //! - What a frame claims about a third party counts only under that party's signature. Snapshots
 //!   carry none: they are hints until the next signed batch or heartbeat fits or contradicts them.
+//! - What a summary says of a member's state, load or prefixes is its author's word. Its identity, addresses and
+//!   engines count only under its own signature.
 //! - Every collection has a limit (see [`config`]).
 
 mod buckets;
@@ -44,4 +46,5 @@ pub use config::{Config, Keep};
 pub use counters::Counters;
 pub use door::{In, Out, Refused};
 pub use machine::Gossip;
-pub use quotas::Quotas;
+pub use quotas::{Quotas, Teller};
+pub use sites::Topology;

@@ -10,10 +10,11 @@ use crate::members::Member;
 use crate::own::OwnLog;
 use crate::placement::{PROFILE_EVERY, Unannounced};
 use crate::probe::Probe;
+use crate::sites::Sites;
 use crate::snapshots::Bootstrap;
 use crate::twin::Echo;
 use protocol::event::{
-    BlockEvent, Contact, EngineReport, Heartbeat, MemberState, MemberView, Suspicion,
+    BlockEvent, Contact, EngineReport, Heartbeat, MemberState, MemberView, Peering, Suspicion,
 };
 use protocol::id::NodeId;
 use protocol::machine::Machine;
@@ -42,7 +43,11 @@ pub struct Gossip {
     pub(crate) config: Config,
     pub(crate) node: NodeId,
     pub(crate) own: OwnLog,
+    /// The mesh, and the remote members with a link.
     pub(crate) members: BTreeMap<NodeId, Member>,
+    /// All other remote members.
+    pub(crate) parked: BTreeMap<NodeId, Member>,
+    pub(crate) sites: Sites,
     pub(crate) wall: UnixTime,
     /// When that was told, and since when the clock tells something far from it.
     pub(crate) wall_at: Time,
@@ -90,6 +95,8 @@ impl Gossip {
             node: config.node(),
             own,
             members: BTreeMap::new(),
+            parked: BTreeMap::new(),
+            sites: Sites::default(),
             wall: UnixTime(0),
             wall_at: now,
             jumped: None,
@@ -129,12 +136,17 @@ impl Gossip {
 
     /// This node and all other members, as they are known now.
     pub fn members(&self) -> impl Iterator<Item = MemberView> + '_ {
-        std::iter::once(self.own_view()).chain(self.members.values().map(Member::view))
+        std::iter::once(self.own_view()).chain(self.all_members().map(|(_, it)| it.view()))
     }
 
     /// Batches of others that exist and have not reached the index: its lag.
     pub fn behind(&self) -> u64 {
         self.members.values().map(|member| member.replica.behind()).sum()
+    }
+
+    /// What other sites are to know of this node's prefixes.
+    pub fn sketch(&self) -> Vec<protocol::sketch::Entry> {
+        self.own.sketch()
     }
 
     /// Its settings. The intervals may be changed at any time.
@@ -147,17 +159,20 @@ impl Gossip {
         below(&mut self.rng, n)
     }
 
+    pub(crate) fn own_state(&self) -> MemberState {
+        match (self.left, self.report.draining) {
+            (true, _) => MemberState::Left,
+            (false, true) => MemberState::Draining,
+            (false, false) => MemberState::Alive,
+        }
+    }
+
     fn own_view(&self) -> MemberView {
         MemberView {
             node: self.node,
             incarnation: self.own.incarnation(),
-            state: if self.left {
-                MemberState::Left
-            } else if self.report.draining {
-                MemberState::Draining
-            } else {
-                MemberState::Alive
-            },
+            state: self.own_state(),
+            peering: Peering::Mesh,
             version: Some(self.config.version),
             contact: self.config.contact.clone(),
             profile: self.config.profile.clone().unwrap_or_default(),
@@ -178,6 +193,7 @@ impl Gossip {
 
     fn report(&mut self, now: Time, report: Report, out: &mut Vec<Out>) {
         let urgent = report.draining != self.report.draining;
+        self.own.set_forms(report.engines.iter().map(|it| (it.storage, it.block_tokens)));
         self.report = report;
         out.push(Out::Member(Box::new(self.own_view())));
         if urgent {
@@ -207,7 +223,7 @@ impl Gossip {
         self.beat_directly(now, &beat, out);
         self.beat_far(now, &beat, out);
         if self.beat.is_multiple_of(PROFILE_EVERY) {
-            self.members.keys().for_each(|node| self.tell_profile(node, out));
+            self.meshed().for_each(|(node, _)| self.tell_profile(node, out));
         }
         self.last_beat = Some(Box::new(beat.clone()));
         out.push(Out::Publish(Published::Heartbeat(Box::new(beat))));
@@ -259,7 +275,13 @@ impl Gossip {
             Direct::ProbeFor { subject, nonce } => {
                 self.probe_for(now, from, subject, nonce, out);
             }
-            Direct::Hello(_) => {}
+            Direct::Sketch(sketch) if !self.is_far(&from) => {
+                self.sites.gateway.hear_sketch(now, from, sketch);
+            }
+            Direct::Summaries(parts) => self.hear_parts(now, from, parts, out),
+            Direct::SummariesDigest(digest) => self.hear_digest(from, digest, out),
+            Direct::Heads(heads) => self.hear_heads(from, &heads, out),
+            Direct::Hello(_) | Direct::Sketch(_) => {}
             // The shell takes frames about records and tenants elsewhere.
             Direct::Echo(_) | Direct::State(_) | Direct::Tenants(_) => self.counters.improper += 1,
         }
@@ -273,7 +295,9 @@ impl Gossip {
             }
             In::Profile(profile) => self.set_profile(*profile, out),
             In::Placed(announcement) => self.placed_here(*announcement),
-            In::Connected(node) => self.connected(now, node, out),
+            In::Tenants(used) => self.sites.gateway.tenants = used,
+            In::Connected(node) => self.connected(now, node, false, out),
+            In::Dialled(node) => self.connected(now, node, true, out),
             In::Disconnected(node) => self.disconnected(now, node, out),
             In::Direct { from, frame } => self.direct(now, from, frame, out),
             In::Published { frame: Published::Heartbeat(beat), .. } => {
@@ -284,7 +308,7 @@ impl Gossip {
             }
             In::Admitted(cert) => self.admit(now, cert, Contact::default(), true, out),
             In::Known { cert, contact } => self.admit(now, cert, contact, false, out),
-            In::Trust(trust) => self.set_trust(*trust, out),
+            In::Trust(trust) => self.set_trust(now, *trust, out),
             In::SnapshotCut { to, snapshots } => self.snapshot_cut(to, snapshots),
             In::BucketsCut { to, buckets } => {
                 if let Some(buckets) = buckets {
@@ -349,6 +373,7 @@ impl Machine for Gossip {
         if self.sweep_at <= now {
             self.sweep_at = now + SWEEP_EVERY;
             self.sweep_members(now, outbox);
+            self.sweep_sites(now, outbox);
             self.sweep_level(now, outbox);
             self.sweep_echo(now, outbox);
             self.sweep_donor(now, outbox);

@@ -5,7 +5,8 @@ use crate::door::Out;
 use crate::machine::Gossip;
 use crate::peers::Line;
 use crate::replica::Replica;
-use protocol::event::{Contact, Heartbeat, MemberState, MemberView, Seq};
+use crate::sites::Remote;
+use protocol::event::{Contact, Heartbeat, MemberState, MemberView, Peering, Seq};
 use protocol::id::{Incarnation, NodeId};
 use protocol::plan::Profile;
 use protocol::time::{Span, Time};
@@ -16,7 +17,7 @@ use std::collections::BTreeSet;
 /// Longest host name, URL or label that a member may state, in bytes.
 const TEXT_MAX: usize = 256;
 /// Addresses, labels or engines of one member.
-const LIST_MAX: usize = 64;
+pub(crate) const LIST_MAX: usize = 64;
 
 /// A wall clock that differs so much from what it should be has jumped, in seconds.
 const JUMP_SECONDS: u64 = 3600;
@@ -64,6 +65,12 @@ pub(crate) struct Member {
     /// Another incarnation was heard that is not simply the next: its heartbeats are sent back to its
     /// id, so that one twin hears of the other.
     pub(crate) twins: bool,
+    /// `None` in the mesh. Otherwise `state` is only that of its link.
+    pub(crate) remote: Option<Remote>,
+    /// Its last known release has no summaries.
+    pub(crate) is_older: bool,
+    /// A dial from here has once reached it.
+    pub(crate) was_dialled: bool,
     pub(crate) line: Line,
     pub(crate) replica: Replica,
 }
@@ -88,6 +95,9 @@ impl Member {
             beat: None,
             forgotten: false,
             twins: false,
+            remote: None,
+            is_older: false,
+            was_dialled: false,
             line: Line::new(now),
             replica: Replica::new(keep),
         }
@@ -95,7 +105,8 @@ impl Member {
 
     pub(crate) fn view(&self) -> MemberView {
         let beat = self.beat.as_deref();
-        MemberView {
+        let mut view = MemberView {
+            peering: Peering::Mesh,
             node: self.cert.node,
             incarnation: self.incarnation,
             state: self.state,
@@ -105,11 +116,13 @@ impl Member {
             engines: beat.map(|b| b.engines.clone()).unwrap_or_default(),
             owed_bytes: beat.map_or(0, |b| b.owed_bytes),
             blocks: beat.map_or([0; 3], |b| b.blocks),
-        }
+        };
+        self.remote.iter().for_each(|it| it.complete(&mut view, self.is_ready()));
+        view
     }
 
     pub(crate) fn is_live(&self) -> bool {
-        matches!(self.state, MemberState::Alive | MemberState::Draining)
+        self.state.is_live()
     }
 
     /// It said hello on a stream that still stands, in the life that is current here.
@@ -141,7 +154,7 @@ impl Gossip {
         contact: Contact,
         out: &mut Vec<Out>,
     ) -> bool {
-        let known = self.members.get(&cert.node).map(|member| &member.cert);
+        let known = self.member(&cert.node).map(|member| &member.cert);
         if known.or((cert.node == self.node).then_some(&self.config.cert)).is_some_and(|known| {
             // Validity is the same for the same text, and the longer-lived one wins.
             *known == cert || known.expires >= cert.expires
@@ -160,7 +173,7 @@ impl Gossip {
             self.config.cert = cert;
             return true;
         }
-        if let Some(member) = self.members.get_mut(&cert.node) {
+        if let Some(member) = self.member_mut(&cert.node) {
             member.cert = cert.clone();
         } else {
             if !self.make_room(out) {
@@ -169,8 +182,9 @@ impl Gossip {
             }
             let mut member = Member::new(cert.clone(), contact, self.config.keep_others, now);
             member.line.dial_at = now + self.dial_delay(&cert.node);
-            out.push(Out::Member(Box::new(member.view())));
             self.members.insert(cert.node, member);
+            self.classify(now, &cert.node);
+            self.tell_view(&cert.node, out);
         }
         out.push(Out::Allow(cert));
         true
@@ -178,11 +192,11 @@ impl Gossip {
 
     /// Makes room for one member: those long dead go first, longest silent first.
     fn make_room(&mut self, out: &mut Vec<Out>) -> bool {
-        if self.members.len() < MEMBERS_MAX {
+        if self.members.len() + self.parked.len() < MEMBERS_MAX {
             return true;
         }
-        let gone = |m: &Member| matches!(m.state, MemberState::Dead | MemberState::Left);
-        let oldest = self.members.iter().filter(|(_, m)| gone(m)).min_by_key(|(_, m)| m.heard);
+        let gone = |m: &Member| matches!(m.view().state, MemberState::Dead | MemberState::Left);
+        let oldest = self.all_members().filter(|(_, m)| gone(m)).min_by_key(|(_, m)| m.heard);
         let Some((node, _)) = oldest.map(|(node, m)| (*node, m.heard)) else {
             return false;
         };
@@ -190,8 +204,8 @@ impl Gossip {
         true
     }
 
-    pub(crate) fn set_trust(&mut self, trust: Trust, out: &mut Vec<Out>) {
-        let refused = self.members.iter().filter(|(node, member)| {
+    pub(crate) fn set_trust(&mut self, now: Time, trust: Trust, out: &mut Vec<Out>) {
+        let refused = self.all_members().filter(|(node, member)| {
             !trust.allows(node) || member.version.is_some_and(|it| it < trust.version_min)
         });
         let refused: Vec<NodeId> = refused.map(|(node, _)| *node).collect();
@@ -199,13 +213,15 @@ impl Gossip {
         for node in refused {
             self.drop_member(&node, out);
         }
+        self.reread_summaries(now, out);
     }
 
     /// Removes a member altogether.
     pub(crate) fn drop_member(&mut self, node: &NodeId, out: &mut Vec<Out>) {
-        let Some(mut member) = self.members.remove(node) else {
+        let Some(member) = self.members.remove(node).or_else(|| self.parked.remove(node)) else {
             return;
         };
+        self.drop_summary(*node, out);
         if member.line.up {
             out.push(Out::Close(*node));
         }
@@ -213,8 +229,8 @@ impl Gossip {
             out.push(Out::Forget { node: *node, incarnation: member.incarnation });
         }
         let for_good = self.config.trust.gone.contains(node);
-        member.state = if for_good { MemberState::Left } else { MemberState::Dead };
-        out.push(Out::Member(Box::new(member.view())));
+        let state = if for_good { MemberState::Left } else { MemberState::Dead };
+        out.push(Out::Member(Box::new(MemberView { state, ..member.view() })));
         out.push(Out::Disallow(*node));
     }
 
@@ -232,10 +248,14 @@ impl Gossip {
         }
     }
 
-    /// All valid certificates known here, the own one first.
-    pub(crate) fn all_certs(&self) -> Vec<MemberCert> {
+    /// The valid certificates that a new peer may lack, the own one first. Summaries bring it those of other sites;
+    /// those of its own site may have been renewed here.
+    pub(crate) fn certs_for(&self, peer: &Member) -> Vec<MemberCert> {
+        let lacks = |it: &&Member| {
+            it.remote.is_none() || peer.is_older || it.contact.site == peer.contact.site
+        };
         std::iter::once(&self.config.cert)
-            .chain(self.members.values().map(|member| &member.cert))
+            .chain(self.all_members().map(|(_, it)| it).filter(lacks).map(|it| &it.cert))
             .filter(|cert| self.wall <= cert.expires)
             .cloned()
             .collect()
@@ -259,8 +279,7 @@ impl Gossip {
         }
         self.renew_certs(now, told, out);
         let expired: Vec<NodeId> = self
-            .members
-            .iter()
+            .all_members()
             .filter(|(_, member)| member.cert.expires < wall)
             .map(|(node, _)| *node)
             .collect();
@@ -272,8 +291,9 @@ impl Gossip {
     /// An issuer renews its own certificate and those of all living members at half-life.
     fn renew_certs(&mut self, now: Time, wall: UnixTime, out: &mut Vec<Out>) {
         let Some(issuing) = &self.config.issuing else { return };
-        let living = self.members.values().filter(|member| member.is_live());
-        let certs = living.map(|member| &member.cert).chain([&self.config.cert]);
+        let lives = |it: &Member| it.is_live() || it.remote.as_ref().is_some_and(Remote::is_live);
+        let living = self.all_members().filter(|(_, member)| lives(member));
+        let certs = living.map(|(_, member)| &member.cert).chain([&self.config.cert]);
         let renewed: Vec<_> = certs.filter_map(|cert| cert.renewed(issuing, wall)).collect();
         for cert in renewed {
             self.admit(now, cert, Contact::default(), true, out);
@@ -294,7 +314,7 @@ impl Gossip {
         out: &mut Vec<Out>,
     ) -> bool {
         let keep = self.config.keep_others;
-        let Some(member) = self.members.get_mut(node) else {
+        let Some(member) = self.members.get_mut(node).or_else(|| self.parked.get_mut(node)) else {
             return false;
         };
         if incarnation == member.incarnation {
@@ -317,6 +337,10 @@ impl Gossip {
         begin_life(member, incarnation, keep, out);
         member.word = word;
         member.life_since = now;
+        if let Some(remote) = &mut member.remote {
+            *remote = Remote::new(now);
+            self.sites.reach.outdate();
+        }
         if member.state == MemberState::Left {
             member.state = MemberState::Suspect;
             member.suspect_since = Some(now);
@@ -329,9 +353,8 @@ impl Gossip {
     /// Handles a heartbeat, from the topic or passed on.
     pub(crate) fn heartbeat(&mut self, now: Time, beat: Box<Heartbeat>, out: &mut Vec<Out>) {
         let node = beat.node;
-        let genuine = |beat: &Heartbeat| beat.signature.verify(&beat.node, &beat.signed_bytes());
         if node == self.node {
-            if beat.incarnation != self.own.incarnation() && genuine(&beat) {
+            if beat.incarnation != self.own.incarnation() && beat.is_genuine() {
                 self.echo(now, beat.incarnation, Some(&beat), out);
             }
             return;
@@ -349,7 +372,7 @@ impl Gossip {
             self.counters.duplicates += 1;
             return;
         }
-        if !genuine(&beat) {
+        if !beat.is_genuine() {
             self.counters.forged += 1;
             return;
         }
@@ -368,7 +391,7 @@ impl Gossip {
         if member.state == MemberState::Left {
             return;
         }
-        let contradicted = member.replica.heartbeat(&beat);
+        let contradicted = member.remote.is_none() && member.replica.heartbeat(&beat);
         member.contact = beat.contact.clone();
         member.beat = Some(beat);
         if contradicted {
@@ -376,6 +399,9 @@ impl Gossip {
             self.blame_giver(now, &node);
         }
         self.heard(now, &node, true, out);
+        if self.classify(now, &node) {
+            self.tell_view(&node, out);
+        }
         self.note_gap(now, &node);
     }
 
@@ -383,7 +409,7 @@ impl Gossip {
     pub fn applied(&self) -> impl Iterator<Item = (NodeId, Incarnation, Seq)> + '_ {
         let own = (self.node, self.own.incarnation(), self.own.head().0);
         std::iter::once(own)
-            .chain(self.members.iter().map(|(node, m)| (*node, m.incarnation, m.replica.applied())))
+            .chain(self.meshed().map(|(node, m)| (*node, m.incarnation, m.replica.applied())))
     }
 }
 

@@ -11,11 +11,15 @@ use protocol::event::{
 use protocol::hash::PrefixHash;
 use protocol::id::{Incarnation, NodeId};
 use protocol::sign::{Keypair, Signature};
-use std::collections::{BTreeMap, VecDeque};
+use protocol::sketch::{self, Fingerprint, ShortId};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Bytes of batches that are kept however little is held. Beyond them, the history is at most twice as large as the set,
 /// because a peer that has missed more is caught up sooner by a snapshot.
 const HISTORY_LEAST: usize = 8 << 20;
+
+/// Most entries of a node's sketch. They are the newest, among which is the end of each recent turn.
+pub(crate) const SKETCH_MAX: usize = 2048;
 
 type Key = (Holder, StorageId, PrefixHash);
 
@@ -35,6 +39,11 @@ pub(crate) struct OwnLog {
     incarnation: Incarnation,
     held: BTreeMap<Key, Held>,
     order: u64,
+    /// The entries with a length that sketches have, by their place in that order.
+    sketched: BTreeMap<u64, Key>,
+    has_new_sketch: bool,
+    /// Tokens of a block, by storage namespace.
+    forms: BTreeMap<StorageId, u32>,
     /// Of `held`, so ahead of the last batch while changes wait.
     digest: SetDigest,
     buckets: BucketDigests,
@@ -58,6 +67,9 @@ impl OwnLog {
             incarnation,
             held: BTreeMap::new(),
             order: 0,
+            sketched: BTreeMap::new(),
+            has_new_sketch: false,
+            forms: BTreeMap::new(),
             digest: SetDigest::default(),
             buckets: BucketDigests::default(),
             runs: Runs::default(),
@@ -105,6 +117,10 @@ impl OwnLog {
         }
         self.order += 1;
         self.held.insert(key, Held { tokens, order: self.order });
+        if sketch::has_length(tokens, self.forms.get(&key.1).copied().unwrap_or(INDEX_GRANULE)) {
+            self.sketched.insert(self.order, key);
+            self.has_new_sketch = true;
+        }
         let entry = SetDigest::of(&self.node, key.0, key.1, key.2);
         self.digest = self.digest.plus(entry);
         self.buckets.add(key.2, entry);
@@ -116,12 +132,13 @@ impl OwnLog {
         let Some(held) = self.held.remove(&key) else {
             return false;
         };
-        self.count_out(&key);
+        self.count_out(&key, held);
         self.runs.push(false, (key.0, key.1), held.tokens, key.2);
         true
     }
 
-    fn count_out(&mut self, key: &Key) {
+    fn count_out(&mut self, key: &Key, held: Held) {
+        self.has_new_sketch |= self.sketched.remove(&held.order).is_some();
         let entry = SetDigest::of(&self.node, key.0, key.1, key.2);
         self.digest = self.digest.minus(entry);
         self.buckets.remove(key.2, entry);
@@ -130,15 +147,36 @@ impl OwnLog {
     fn cleared(&mut self, holder: Holder) -> bool {
         let least = (holder, StorageId(0), PrefixHash(0));
         let most = (holder, StorageId(u64::MAX), PrefixHash(u128::MAX));
-        let gone: Vec<Key> = self.held.range(least..=most).map(|(key, _)| *key).collect();
-        for key in &gone {
-            self.held.remove(key);
-            self.count_out(key);
+        let gone: Vec<_> = self.held.extract_if(least..=most, |_, _| true).collect();
+        for (key, held) in &gone {
+            self.count_out(key, *held);
         }
         if !gone.is_empty() {
             self.runs.clear(holder);
         }
         !gone.is_empty()
+    }
+
+    pub(crate) fn set_forms(&mut self, forms: impl Iterator<Item = (StorageId, u32)>) {
+        self.forms = forms.collect();
+    }
+
+    /// Whether the sketch may have changed since the last call.
+    pub(crate) fn take_sketch_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_sketch)
+    }
+
+    /// The newest first.
+    pub(crate) fn sketch(&self) -> Vec<sketch::Entry> {
+        let (node, mut seen) = (ShortId::of(self.node), BTreeSet::new());
+        let newest = self.sketched.values().rev().filter(|it| seen.insert((it.1, it.2)));
+        let entry = |&(holder, storage, prefix): &Key| {
+            let mut tiers = [Holder::Dram, Holder::Nvme].into_iter();
+            let best = tiers.find(|tier| self.held.contains_key(&(*tier, storage, prefix)));
+            let prefix = Fingerprint::of(prefix, storage);
+            sketch::Entry { prefix, node, holder: best.unwrap_or(holder) }
+        };
+        newest.take(SKETCH_MAX).map(entry).collect()
     }
 
     /// Signs everything that waits.

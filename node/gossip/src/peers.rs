@@ -28,7 +28,7 @@ const HELLO_EVERY: Span = Span::secs(1);
 const HELLO_AGAIN: Span = Span::secs(2);
 
 /// The direct stream to one member, or the attempts at it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Line {
     /// libp2p has a stream.
     pub(crate) up: bool,
@@ -38,12 +38,16 @@ pub(crate) struct Line {
     pub(crate) cut: bool,
     pub(crate) said_hello: Option<Time>,
     pub(crate) dial_at: Time,
-    dials: u32,
+    pub(crate) dials: u32,
+    /// This node has opened it, at the peer's own address.
+    pub(crate) is_dialled: bool,
+    /// The peer has got a digest of summaries and not yet asked for what it lacks.
+    pub(crate) may_ask: bool,
 }
 
 impl Line {
     pub(crate) fn new(now: Time) -> Self {
-        Self { up: false, hello: None, cut: false, said_hello: None, dial_at: now, dials: 0 }
+        Self { dial_at: now, ..Self::default() }
     }
 
     /// There is a new reason to hope: no need to wait out the back-off.
@@ -81,9 +85,17 @@ impl Gossip {
         out.push(Out::Direct { to, frame: Direct::Hello(Box::new(self.hello())) });
     }
 
-    pub(crate) fn connected(&mut self, now: Time, node: NodeId, out: &mut Vec<Out>) {
+    pub(crate) fn connected(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        is_dialled: bool,
+        out: &mut Vec<Out>,
+    ) {
+        self.unpark(&node);
         if let Some(member) = self.members.get_mut(&node) {
-            member.line.up = true;
+            (member.line.up, member.line.is_dialled) = (true, is_dialled);
+            member.was_dialled |= is_dialled;
             member.line.hello = None;
         }
         self.say_hello(now, node, out);
@@ -99,7 +111,9 @@ impl Gossip {
         }
         self.donor_lost(&node);
         self.donations.stop(&node);
-        self.judge(now, &node, out);
+        if !self.judge(now, &node, out) && self.is_remote(&node) {
+            self.tell_view(&node, out);
+        }
     }
 
     pub(crate) fn greeted(&mut self, now: Time, from: NodeId, hello: Hello, out: &mut Vec<Out>) {
@@ -110,6 +124,7 @@ impl Gossip {
                 return out.extend([Out::Refused { node: from, reason }, Out::Close(from)]);
             }
         };
+        self.unpark(&from);
         if !self.settle_life(now, &from, hello.incarnation, Word::Said, out) {
             self.tell_newer_life(&from, out);
             return;
@@ -129,7 +144,10 @@ impl Gossip {
         if unknown_before || (again && !answered) {
             self.say_hello(now, from, out);
         }
-        for part in self.all_certs().chunks(CERTS_PER_FRAME) {
+        self.classify(now, &from);
+        self.hurry_digests();
+        let certs = self.members.get(&from).map(|it| self.certs_for(it)).unwrap_or_default();
+        for part in certs.chunks(CERTS_PER_FRAME) {
             out.push(Out::Direct { to: from, frame: Direct::Members(part.to_vec()) });
         }
         self.tell_level(&from, out);
@@ -155,14 +173,14 @@ impl Gossip {
         }
         // A member may show an expired certificate if it has missed the renewal.
         let valid = self.config.trust.accepts(&hello.cert)
-            && (self.wall <= hello.cert.expires || self.members.contains_key(&from));
+            && (self.wall <= hello.cert.expires || self.member(&from).is_some());
         if !valid || !contact_fits(&hello.contact) {
             return Err(Refused::NotMember);
         }
         if self.learn_cert(now, hello.cert.clone(), hello.contact.clone(), out) {
             self.spread_certs(std::slice::from_ref(&hello.cert), Some(from), out);
         }
-        if self.members.contains_key(&from) { Ok(version) } else { Err(Refused::Full) }
+        if self.member(&from).is_some() { Ok(version) } else { Err(Refused::Full) }
     }
 
     /// The peer lives in a life that was over before: give it the proof, so that it jumps past.
@@ -213,6 +231,7 @@ impl Gossip {
         let due = self.members.iter_mut().filter(|(_, member)| {
             let line = &member.line;
             !line.up
+                && member.remote.is_none()
                 && line.dial_at <= now
                 && member.state != MemberState::Left
                 && !member.contact.cluster.is_empty()

@@ -49,7 +49,8 @@ impl Gossip {
         }
         let direct = member.is_ready() && now.since(member.asked) >= PROBE_EVERY;
         let late = silence >= Span(half.0 + half.0 / 2) || !member.is_ready();
-        let others = late && now.since(member.asked_others) >= HELP_EVERY;
+        let others =
+            late && member.remote.is_none() && now.since(member.asked_others) >= HELP_EVERY;
         if direct && !self.luck.strikes(4) {
             self.probe(now, *node, None, out);
         }

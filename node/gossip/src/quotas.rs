@@ -1,7 +1,7 @@
 //! What tenants have used of their quotas in the whole cluster.
 //!
-//! Each node counts the requests that enter through it, and tells the others. Counts travel with the time for
-//! which they still hold, so clocks need not agree, and those of a dead node expire by themselves.
+//! Each node counts the requests that enter through it, and tells its site; a gateway tells the sum to other sites.
+//! Counts travel with the time for which they still hold, so clocks need not agree, and those of a dead node expire by themselves.
 
 use protocol::id::{Incarnation, NodeId, TenantId};
 use protocol::tenant::{Amounts, Standing, Used};
@@ -27,11 +27,24 @@ struct Counts {
     told: Time,
 }
 
+/// Who has told some counts.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Teller {
+    /// One run of a node of this site.
+    Node(NodeId, Incarnation),
+    /// Another site.
+    Site(String),
+}
+
 #[derive(Debug, Default)]
 struct Tenant {
     own: Counts,
     has_changed: bool,
-    others: BTreeMap<(NodeId, Incarnation), Counts>,
+    others: BTreeMap<Teller, Counts>,
+}
+
+fn add(sums: &mut [u64; 3], amounts: [u64; 3]) {
+    sums.iter_mut().zip(amounts).for_each(|(sum, more)| *sum = sum.saturating_add(more));
 }
 
 impl Tenant {
@@ -39,7 +52,7 @@ impl Tenant {
         let (end, recent) = (now + WINDOW, &mut self.own.recent);
         let slot = recent.pop_if(|(last, _)| last.0 / SLOT.0 == end.0 / SLOT.0);
         let mut sums = slot.unwrap_or_default().1;
-        sums.iter_mut().zip(amounts).for_each(|(sum, more)| *sum = sum.saturating_add(more));
+        add(&mut sums, amounts);
         recent.push((end, sums));
         self.has_changed = true;
     }
@@ -119,14 +132,14 @@ impl Quotas {
         }
     }
 
-    /// Takes another node's counts.
-    pub fn hear(&mut self, now: Time, from: (NodeId, Incarnation), all: Vec<Used>) {
+    /// Takes the counts of others.
+    pub fn hear(&mut self, now: Time, from: &Teller, all: Vec<Used>) {
         let slots = (WINDOW.0 / SLOT.0) as usize + 2;
         for Used { tenant, running, recent } in all {
             let recent = recent.into_iter().take(slots);
             let recent = recent.map(|(left, amounts)| (now + left.min(WINDOW), amounts)).collect();
             let counts = Counts { running, recent, told: now };
-            self.0.entry(tenant).or_default().others.insert(from, counts);
+            self.0.entry(tenant).or_default().others.insert(from.clone(), counts);
         }
     }
 
@@ -145,6 +158,25 @@ impl Quotas {
             is_used || !others.is_empty()
         });
         report
+    }
+
+    /// What this site has used.
+    pub fn of_site(&self, now: Time) -> Vec<Used> {
+        let sum = |(name, tenant): (&TenantId, &Tenant)| {
+            let here = tenant.others.iter().filter(|(by, _)| matches!(by, Teller::Node(..)));
+            let others = here.map(|(_, it)| (it, now < it.told + RUNNING_HOLDS));
+            let (mut running, mut slots) = (0u32, BTreeMap::<u64, (Span, [u64; 3])>::new());
+            for (counts, runs) in others.chain([(&tenant.own, true)]) {
+                running = running.saturating_add(counts.running * u32::from(runs));
+                for (end, amounts) in counts.recent.iter().filter(|(end, _)| now < *end) {
+                    let (left, sums) = slots.entry(end.0 / SLOT.0).or_default();
+                    *left = end.since(now).max(*left);
+                    add(sums, *amounts);
+                }
+            }
+            Used { tenant: name.clone(), running, recent: slots.into_values().collect() }
+        };
+        self.0.iter().map(sum).filter(|it| it.running > 0 || !it.recent.is_empty()).collect()
     }
 
     /// Whether there is nothing to tell or to forget.

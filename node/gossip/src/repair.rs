@@ -6,7 +6,7 @@ use crate::machine::Gossip;
 use crate::members::{Member, Word};
 use crate::replica::{Asked, Offered};
 use crate::ring::weight;
-use crate::sites::{FAR_ANSWER_BYTES, FAR_EVERY, FAR_GRACE};
+use crate::sites::older::{FAR_ANSWER_BYTES, FAR_EVERY, FAR_GRACE};
 use protocol::event::{EventBatch, Seq};
 use protocol::id::{Incarnation, NodeId};
 use protocol::time::{Span, Time};
@@ -77,10 +77,14 @@ impl Gossip {
             }
             return;
         }
-        let Some(member) = self.members.get(&origin) else {
+        let Some(member) = self.member(&origin) else {
             self.counters.strangers += 1;
             return;
         };
+        // Neighbours of an older release pass these on.
+        if member.remote.is_some() {
+            return;
+        }
         if batch.incarnation == member.incarnation && member.replica.has(batch.seq) {
             self.counters.duplicates += 1;
             return;

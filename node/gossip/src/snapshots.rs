@@ -180,7 +180,7 @@ impl Gossip {
         out: &mut Vec<Out>,
     ) {
         let origin = snapshot.origin;
-        if origin == self.node {
+        if origin == self.node || self.is_remote(&origin) {
             return;
         }
         let keep = self.config.keep_others;

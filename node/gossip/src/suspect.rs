@@ -29,7 +29,11 @@ impl Gossip {
         let Some(member) = self.members.get(&subject) else {
             return;
         };
-        if member.ever_heard && self.health.may_accuse() && !self.luck.strikes(3) {
+        if member.ever_heard
+            && member.remote.is_none()
+            && self.health.may_accuse()
+            && !self.luck.strikes(3)
+        {
             let beat = member.beat.as_ref().map_or(0, |beat| beat.beat);
             self.accused.push(Suspicion { subject, incarnation: member.incarnation, beat });
         }

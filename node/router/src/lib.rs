@@ -29,6 +29,7 @@ pub mod index;
 pub mod listing;
 mod loads;
 mod machine;
+mod members;
 mod mix;
 mod origin;
 mod own;
@@ -36,6 +37,7 @@ mod params;
 mod policy;
 mod price;
 mod runs;
+mod sketches;
 mod snapshot;
 
 #[cfg(test)]
@@ -50,7 +52,7 @@ pub use fallbacks::place_with_fallbacks;
 pub use flights::InFlight;
 pub use index::{IndexReader, IndexStats, Lane, Run};
 pub use loads::{Loads, Node, Path};
-pub use machine::{Config, In, NODES_MAX, Out, Router, Stats};
+pub use machine::{Config, In, Out, Router, Stats};
 pub use params::Params;
 pub use policy::{Policy, UnknownPolicy};
 pub use price::{Placement, Prices, Query, price};

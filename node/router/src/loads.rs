@@ -4,9 +4,15 @@ use crate::Params;
 use crate::answers::{Answers, Observed};
 use crate::conversations::Conversations;
 use crate::flights::Flights;
+use crate::index::Held;
+use crate::members::Members;
+use crate::sketches::Sketches;
 use arc_swap::ArcSwap;
+use protocol::block::StorageId;
 use protocol::event::{EngineReport, MemberView};
+use protocol::hash::PrefixHash;
 use protocol::id::{EngineId, Incarnation, NodeId, Target};
+use protocol::sketch;
 use protocol::time::{Span, Time};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -71,7 +77,8 @@ struct Late {
 
 struct Shared {
     params: ArcSwap<Params>,
-    nodes: ArcSwap<BTreeMap<NodeId, Arc<Node>>>,
+    members: RwLock<Members>,
+    sketches: RwLock<Sketches>,
     flights: RwLock<Flights>,
     answers: RwLock<Answers>,
     conversations: RwLock<Conversations>,
@@ -90,16 +97,22 @@ pub struct Loads {
 
 impl std::fmt::Debug for Loads {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Loads {{ nodes: {} }}", self.shared.nodes.load().len())
+        write!(f, "Loads {{ nodes: {} }}", self.members().all.len())
     }
 }
 
+fn forms(nodes: &BTreeMap<NodeId, Arc<Node>>) -> impl Iterator<Item = (StorageId, u32)> {
+    let engines = nodes.values().flat_map(|node| &node.view.engines);
+    engines.map(|report| (report.storage, report.block_tokens))
+}
+
 impl Loads {
-    pub(crate) fn new(params: Params) -> Self {
+    pub(crate) fn new(me: &NodeId, params: Params) -> Self {
         Self {
             shared: Arc::new(Shared {
                 params: ArcSwap::from_pointee(params),
-                nodes: ArcSwap::default(),
+                members: RwLock::new(Members::new(me)),
+                sketches: RwLock::default(),
                 flights: RwLock::default(),
                 answers: RwLock::default(),
                 conversations: RwLock::default(),
@@ -122,24 +135,38 @@ impl Loads {
 
     /// All members known, by id.
     pub fn nodes(&self) -> Arc<BTreeMap<NodeId, Arc<Node>>> {
-        self.shared.nodes.load_full()
+        self.members().all.clone()
     }
 
     /// One member.
     pub fn node(&self, id: &NodeId) -> Option<Arc<Node>> {
-        self.shared.nodes.load().get(id).cloned()
+        self.members().all.get(id).cloned()
     }
 
-    /// The storage namespace of every engine, with the tokens of its blocks.
-    pub fn forms(&self) -> Vec<(protocol::block::StorageId, u32)> {
-        let nodes = self.shared.nodes.load();
-        let engines = nodes.values().flat_map(|node| &node.view.engines);
-        engines.map(|report| (report.storage, report.block_tokens)).collect()
+    /// The storage namespace of every engine in the mesh, with the tokens of its blocks.
+    pub fn forms(&self) -> Vec<(StorageId, u32)> {
+        forms(&self.members().mesh).collect()
     }
 
-    /// Members that are known to speak only wire versions below this one.
+    /// What remote members have of a prompt whose 16-token granules are named `prefix`, in the forms that some
+    /// nodes serve.
+    pub fn held_remotely(
+        &self,
+        prefix: &[PrefixHash],
+        serving: &BTreeMap<NodeId, Arc<Node>>,
+    ) -> Vec<Held> {
+        let nodes = self.nodes();
+        self.sketches().held(prefix, forms(serving), &nodes)
+    }
+
+    /// Whether a gateway has told this.
+    pub fn has_sketched(&self, entry: &sketch::Entry) -> bool {
+        self.sketches().holders(entry.prefix).any(|it| it == entry)
+    }
+
+    /// Members that are known to speak only wire versions below this one. None of them is remote.
     pub fn older_than(&self, version: u16) -> Vec<NodeId> {
-        let nodes = self.shared.nodes.load();
+        let nodes = &self.members().mesh;
         let older = nodes.values().filter(|node| node.view.version.is_some_and(|v| v < version));
         older.map(|node| node.view.node).collect()
     }
@@ -170,10 +197,20 @@ impl Loads {
         self.shared.turns.load(Ordering::Relaxed)
     }
 
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<NodeId, Arc<Node>>)) {
-        let mut nodes = BTreeMap::clone(&self.shared.nodes.load());
-        change(&mut nodes);
-        self.shared.nodes.store(Arc::new(nodes));
+    pub(crate) fn members(&self) -> RwLockReadGuard<'_, Members> {
+        self.shared.members.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn members_mut(&self) -> RwLockWriteGuard<'_, Members> {
+        self.shared.members.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn sketches(&self) -> RwLockReadGuard<'_, Sketches> {
+        self.shared.sketches.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn sketches_mut(&self) -> RwLockWriteGuard<'_, Sketches> {
+        self.shared.sketches.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Router machine only: a member's latest view, with what was measured of the way to it.
@@ -188,27 +225,20 @@ impl Loads {
             (report.engine, engine)
         };
         let observed = view.engines.iter().map(observe).collect();
-        self.change(|nodes| {
-            nodes.insert(view.node, Arc::new(Node { view, heard: now, path, observed }));
-        });
+        self.members_mut().insert(Node { view, heard: now, path, observed });
     }
 
     /// Router machine only: a measurement of the way to a member.
     pub(crate) fn path(&self, node: &NodeId, path: Path) {
         let Some(known) = self.node(node) else { return };
-        let known = Node { path: Some(path), ..Node::clone(&known) };
-        self.change(|nodes| {
-            nodes.insert(*node, Arc::new(known));
-        });
+        self.members_mut().insert(Node { path: Some(path), ..Node::clone(&known) });
     }
 
     /// Router machine only: a member is forgotten.
     pub(crate) fn forget(&self, node: &NodeId) {
         self.shared.late.write().unwrap_or_else(PoisonError::into_inner).remove(node);
         self.answers_mut().forget(node);
-        self.change(|nodes| {
-            nodes.remove(node);
-        });
+        self.members_mut().remove(node);
     }
 
     pub(crate) fn count_turn(&self) {

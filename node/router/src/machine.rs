@@ -14,6 +14,8 @@ use protocol::event::{
 use protocol::id::{Incarnation, NodeId};
 use protocol::machine::Machine;
 use protocol::plan::Announcement;
+use protocol::site::NODES_MAX;
+use protocol::sketch;
 use protocol::time::{Span, Time};
 use protocol::wire;
 use std::collections::{BTreeMap, VecDeque};
@@ -23,8 +25,6 @@ mod model;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// Most nodes of a cluster, because each keeps an index of all others' blocks.
-pub const NODES_MAX: usize = 256;
 /// A set that differs from its origin's digest is told again after this long.
 const TELL_AGAIN: Span = Span::secs(5);
 
@@ -37,7 +37,7 @@ pub struct Config {
     pub incarnation: Incarnation,
     /// Distinct prefixes indexed at most; later ones are dropped and counted. About 30 bytes each.
     pub max_entries: usize,
-    /// Origins and members at most: a site (design: 256).
+    /// Origins and members at most.
     pub max_nodes: usize,
     /// Weights and defaults of the cost.
     pub params: Params,
@@ -46,7 +46,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Defaults for a node: 8 million prefixes (512 million tokens, 240 MB), 256 nodes.
+    /// Defaults for a node: 8 million prefixes (512 million tokens, 240 MB).
     pub fn new(node: NodeId, incarnation: Incarnation) -> Self {
         let params = Params::default();
         Self {
@@ -76,6 +76,15 @@ pub enum In {
     },
     /// A member's state or load.
     Member(Box<MemberView>),
+    /// Prefixes that remote members hold.
+    Sketch {
+        /// Whose summary says so.
+        author: NodeId,
+        /// They replace all that it has said.
+        is_whole: bool,
+        /// The prefixes.
+        changes: sketch::Changes,
+    },
     /// Another node has placed prompts.
     Placed {
         /// Who.
@@ -216,7 +225,7 @@ impl Router {
     /// The machine and what request tasks read.
     pub fn new(config: Config) -> (Self, IndexReader, Loads) {
         let (writer, reader) = Writer::new(config.max_entries);
-        let loads = Loads::new(config.params);
+        let loads = Loads::new(&config.node, config.params);
         let router = Self {
             luck: Buggify::new(config.buggify),
             config,
@@ -405,7 +414,8 @@ impl Router {
             return;
         }
         let origin = self.origins.get(&view.node).map(|origin| origin.incarnation);
-        if origin.is_some_and(|known| known.counter < view.incarnation.counter) {
+        if origin.is_some_and(|known| known.counter < view.incarnation.counter || view.is_remote())
+        {
             self.drop_origin(&view.node);
         }
         let path = self.paths.get(&view.node).copied();
@@ -445,6 +455,9 @@ impl Machine for Router {
                 return;
             }
             In::Placed { by, placed } => return self.loads.announced(now, by, placed),
+            In::Sketch { author, is_whole, changes } => {
+                return self.loads.sketches_mut().apply(author, is_whole, changes);
+            }
             In::Link(node, true) => self.loads.trust(&node),
             In::Link(node, false) => {
                 if let Some(known) = self.loads.node(&node) {

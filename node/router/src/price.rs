@@ -1,4 +1,4 @@
-//! The first step of a placement: every engine that could serve a prompt gets its best plan and cost.
+//! The first step of a placement: each engine that could serve a prompt gets its best plan and cost.
 
 mod needs;
 #[cfg(test)]
@@ -114,7 +114,8 @@ pub struct Prices<'a> {
     pub(crate) excluded: Vec<(Target, Why, Option<Priced>)>,
 }
 
-/// Prices a prompt on every engine. Equal inputs give equal prices; nothing is changed.
+/// Prices a prompt on every engine of the mesh, and on the likeliest ones of other sites. Equal inputs give equal
+/// prices; nothing is changed.
 pub fn price<'a>(
     index: &IndexReader,
     loads: &'a Loads,
@@ -124,8 +125,16 @@ pub fn price<'a>(
 ) -> Prices<'a> {
     let granules =
         granules(query.prefix.get(..query.tokens as usize / GRANULE).unwrap_or(query.prefix));
-    let (board, nodes, params) =
-        (Board::new(index, loads, query, &granules, now), loads.nodes(), &loads.params());
+    let fits = |node: &Node| {
+        node.view.engines.iter().any(|report| needs::exclusion(node, report, query).is_none())
+    };
+    let (mut nodes, params) = (loads.members().shortlist(fits), &loads.params());
+    let board = Board::new(index, loads, query, &granules, &nodes, now);
+    for id in board.nodes() {
+        if let Some(node) = (!nodes.contains_key(id)).then(|| loads.node(id)).flatten() {
+            Arc::make_mut(&mut nodes).insert(*id, node);
+        }
+    }
     let site = nodes.get(&query.me).map_or("", |node| node.site());
     let doubted = loads.doubted(now);
     let lends = |node: &Node| {

@@ -2,6 +2,7 @@
 
 use crate::index::{Held, IndexReader};
 use crate::loads::{Loads, Node};
+use crate::members::Nodes;
 use crate::price::Query;
 use protocol::block::StorageId;
 use protocol::event::Holder;
@@ -75,17 +76,19 @@ pub(crate) struct Board {
 }
 
 impl Board {
-    /// Looks the prompt up in the index, and its granules among the placements in flight.
+    /// Looks the prompt up in the index and the sketches, and its granules among the placements in flight.
     pub(crate) fn new(
         index: &IndexReader,
         loads: &Loads,
         query: &Query<'_>,
         prompt: &[PrefixHash],
+        shortlist: &Nodes,
         now: Time,
     ) -> Self {
         let mut nodes: BTreeMap<NodeId, Holding> = BTreeMap::new();
         let prefix = query.prefix.get(..query.tokens as usize / GRANULE).unwrap_or(query.prefix);
-        for run in index.held(prefix, query.tokens, loads.forms()) {
+        let held = index.held(prefix, query.tokens, loads.forms());
+        for run in held.into_iter().chain(loads.held_remotely(prefix, shortlist)) {
             nodes.entry(run.lane.node).or_default().runs.push(run);
         }
         let (members, covered_after) = (loads.nodes(), loads.params().covered_after);
@@ -110,6 +113,11 @@ impl Board {
         }
         nodes.values_mut().for_each(|holding| holding.flights.sort_by_key(|flight| flight.placed));
         Self { nodes, none: Holding::default() }
+    }
+
+    /// The nodes that have or are getting something.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &NodeId> {
+        self.nodes.keys()
     }
 
     /// What a node has.

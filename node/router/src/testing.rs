@@ -66,6 +66,7 @@ pub(crate) fn view(n: u8) -> MemberView {
         node: node(n),
         incarnation: FIRST,
         state: MemberState::Alive,
+        peering: Default::default(),
         version: None,
         contact: Contact::default(),
         engines: vec![report()],

@@ -83,8 +83,7 @@ impl World {
                     swarm_key: bytes,
                     seed: Some(bytes),
                 };
-                let members =
-                    self.hosts.iter().map(|host| (host.id, cert(&host.keypair).is_issuer()));
+                let members = self.hosts.iter().map(|host| (host.id, host.cert.is_issuer()));
                 Command::Rotate(secrets, members.chain([(thief(), true)]).collect())
             }
             _ if name == STOLEN => Command::Admit(NodeId(bytes), token, 0),

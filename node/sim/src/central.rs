@@ -20,8 +20,7 @@ impl Central {
         let covered_after = Span(scenario.network.delay_max_us * 1000);
         let params = router::Params { covered_after, ..host::params(scenario) };
         let config = router::Config::new(NodeId([0; 32]), Incarnation::default());
-        let (router, index, loads) =
-            Router::new(router::Config { max_nodes: 2048, params, ..config });
+        let (router, index, loads) = Router::new(router::Config { params, ..config });
         Self(router, index, loads)
     }
 
@@ -73,6 +72,7 @@ impl World {
                 node: host.id,
                 incarnation: host.incarnation,
                 state: if engines.is_empty() { MemberState::Dead } else { MemberState::Alive },
+                peering: Default::default(),
                 version: Some(host.version),
                 contact: host::contact(&self.scenario, h),
                 profile: host::profile(&self.scenario, h),

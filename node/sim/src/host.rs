@@ -108,6 +108,7 @@ pub(crate) struct Live {
     /// Those that joined another connection of their identity, until a `Hello` comes on them.
     pub(crate) ungreeted: BTreeSet<StreamId>,
     pub(crate) ways: BTreeMap<NodeId, Way>,
+    pub(crate) topology: gossip::Topology,
     pub(crate) owed_bytes: u64,
     /// Of the topic.
     pub(crate) seen: Seen,
@@ -126,6 +127,9 @@ impl Live {
 pub(crate) struct Host {
     pub(crate) keypair: Keypair,
     pub(crate) id: NodeId,
+    pub(crate) cert: MemberCert,
+    /// Bytes of gossip that it got, and events that it handled, in the second half of the safety phase.
+    pub(crate) work: [u64; 2],
     /// Grows with each process that starts here; events of an earlier one are void.
     pub(crate) life: u64,
     /// Durable: the last boot counter.
@@ -157,10 +161,16 @@ pub(crate) struct Host {
     pub(crate) down_since: Time,
 }
 
+pub(crate) fn site(scenario: &Scenario, host: usize) -> String {
+    format!("s{:02}", scenario.network.site(host))
+}
+
 /// Where a host is found.
 pub(crate) fn contact(scenario: &Scenario, host: usize) -> Contact {
-    let site = format!("s{:02}", scenario.network.site(host));
-    Contact { cluster: vec![host.to_string()], http: format!("http://{host}"), site }
+    let site = site(scenario, host);
+    let is_public = scenario.network.nat_sites > 0 && !scenario.network.is_behind_nat(host);
+    let cluster = [host.to_string()].into_iter().chain(is_public.then(|| "203.0.113.1:1".into()));
+    Contact { cluster: cluster.collect(), http: format!("http://{host}"), site }
 }
 
 /// The host that a contact names.
@@ -231,6 +241,8 @@ impl Host {
     pub(crate) fn new(keypair: Keypair, medium: Medium) -> Self {
         Self {
             id: keypair.node(),
+            cert: cert(&keypair),
+            work: [0; 2],
             keypair,
             life: 0,
             counter: 0,
@@ -294,7 +306,6 @@ pub(crate) fn boot(
     })
     .map_err(|error| wrong(&error))?;
     let (router, index, loads) = router::Router::new(router::Config {
-        max_nodes: 2048,
         params: params(scenario),
         buggify,
         ..router::Config::new(keypair.node(), incarnation)
@@ -336,6 +347,7 @@ pub(crate) fn boot(
         links: BTreeMap::new(),
         ungreeted: BTreeSet::new(),
         ways: BTreeMap::new(),
+        topology: gossip::Topology::default(),
         owed_bytes: 0,
         seen: Seen::default(),
         last: 0,

@@ -32,6 +32,7 @@ mod net;
 mod plant;
 mod queue;
 mod records;
+mod relays;
 mod report;
 mod rim;
 mod run;

@@ -69,9 +69,17 @@ struct End {
 pub(crate) struct Stream {
     pub(crate) kind: Kind,
     ends: [End; 2],
+    pub(crate) relay: Option<usize>,
 }
 
 impl Stream {
+    /// The hops of a frame that goes to a side.
+    fn hops(&self, side: Side) -> impl Iterator<Item = (usize, usize)> {
+        let (from, to) = (self.end(side.other()).host, self.end(side).host);
+        let first = (from, self.relay.unwrap_or(to));
+        [first].into_iter().chain(self.relay.map(|relay| (relay, to)))
+    }
+
     fn end(&self, side: Side) -> &End {
         let [opener, acceptor] = &self.ends;
         match side {
@@ -175,6 +183,13 @@ impl Net {
         Span(base.0 + self.dice.below((high - low) * 500 + 1))
     }
 
+    pub(crate) fn delay_through(&mut self, a: usize, relay: Option<usize>, b: usize) -> Span {
+        match relay {
+            Some(relay) => self.delay(a, relay) + self.delay(relay, b),
+            None => self.delay(a, b),
+        }
+    }
+
     /// The least delay between two hosts, as a ping would measure it.
     pub(crate) fn rtt(&self, a: usize, b: usize) -> Option<Span> {
         self.bases.get(&pair(a, b)).map(|base| Span(base.0 * 2))
@@ -191,12 +206,20 @@ impl Net {
             paused: false,
             swallowed: 0,
         };
-        self.streams.insert(self.last, Stream { kind, ends: [end(from), end(to)] });
+        self.streams.insert(self.last, Stream { kind, ends: [end(from), end(to)], relay: None });
         if kind == Kind::Gossip {
             self.gossip.insert(pair(from.0, to.0), self.last);
             self.reached.clear();
         }
         self.last
+    }
+
+    pub(crate) fn set_relay(&mut self, id: StreamId, relay: Option<usize>) {
+        self.streams.entry(id).and_modify(|stream| stream.relay = relay);
+    }
+
+    pub(crate) fn streams_through(&self, relay: usize) -> Vec<StreamId> {
+        self.streams.iter().filter(|(_, it)| it.relay == Some(relay)).map(|(id, _)| *id).collect()
     }
 
     pub(crate) fn stream(&self, id: StreamId) -> Option<&Stream> {
@@ -229,12 +252,10 @@ impl Net {
         of.map(|(id, _)| *id).collect()
     }
 
-    /// Streams between two hosts.
+    /// Streams that pass between two hosts.
     pub(crate) fn streams_between(&self, a: usize, b: usize) -> Vec<StreamId> {
-        let between = |stream: &Stream| {
-            let [one, other] = &stream.ends;
-            pair(one.host, other.host) == pair(a, b)
-        };
+        let between =
+            |it: &Stream| it.hops(Side::Opener).any(|hop| pair(hop.0, hop.1) == pair(a, b));
         self.streams.iter().filter(|(_, s)| between(s)).map(|(id, _)| *id).collect()
     }
 
@@ -247,7 +268,7 @@ impl Net {
         frame: Frame,
     ) -> Option<Time> {
         let stream = self.streams.get(&id)?;
-        let (from, to) = (stream.host(side).0, stream.host(side.other()).0);
+        let (from, relay, to) = (stream.host(side).0, stream.relay, stream.host(side.other()).0);
         let bytes = match &frame {
             Frame::Data { head, body } => (head.len() + body.len()) as u64,
             Frame::Fin => 0,
@@ -268,7 +289,7 @@ impl Net {
             // Control frames go between the packets of blocks.
             Kind::Gossip | Kind::Serve => now,
         };
-        let delay = self.delay(from, to);
+        let delay = self.delay_through(from, relay, to);
         let end = self.streams.get_mut(&id)?.end_mut(side.other());
         let at = (sent + delay).max(end.last);
         end.last = at;
@@ -291,8 +312,7 @@ impl Net {
     /// The next frame for a side, at the time that [`Self::send`] gave.
     pub(crate) fn arrive(&mut self, now: Time, id: StreamId, side: Side) -> Arrival {
         let Some(stream) = self.streams.get(&id) else { return Arrival::Nothing };
-        let (from, to) = (stream.host(side.other()).0, stream.host(side).0);
-        if self.is_cut(from, to) {
+        if stream.hops(side).any(|(from, to)| self.is_cut(from, to)) {
             return Arrival::Later(now + RETRANSMIT);
         }
         let Some(stream) = self.streams.get_mut(&id) else { return Arrival::Nothing };

@@ -90,7 +90,17 @@ fn figures(world: &World) -> BTreeMap<String, f64> {
     ];
     let mut all: BTreeMap<String, f64> =
         counts.into_iter().map(|(name, count)| (name.to_owned(), count as f64)).collect();
+    let work = |of: fn([u64; 2]) -> u64, share: f64| {
+        let mut all: Vec<u64> = world.hosts.iter().map(|host| of(host.work)).collect();
+        all.sort_unstable();
+        let at = (all.len().saturating_sub(1) as f64 * share) as usize;
+        all.get(at).map_or(0.0, |it| *it as f64 * 2.0 / f64::from(world.scenario.seconds))
+    };
     let more = [
+        ("node_gossip_p50_bytes_s", work(|[bytes, _]| bytes, 0.5)),
+        ("node_gossip_max_bytes_s", work(|[bytes, _]| bytes, 1.0)),
+        ("node_p50_events_s", work(|[_, events]| events, 0.5)),
+        ("node_max_events_s", work(|[_, events]| events, 1.0)),
         ("ttft_p50_ms", ttft(0.5)),
         ("ttft_p90_ms", ttft(0.9)),
         ("ttft_p99_ms", ttft(0.99)),

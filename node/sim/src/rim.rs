@@ -8,8 +8,10 @@ use protocol::event::{Contact, MemberView};
 use protocol::id::NodeId;
 use protocol::time::Span;
 use protocol::wire::gossip::{Direct, Published};
+use protocol::wire::state::StateFrame;
 use protocol::wire::{decode, encode};
 use std::sync::Arc;
+use wiring::Connection;
 use wiring::request::{ask, run};
 
 /// A host that answers nothing is given up after so long.
@@ -35,7 +37,7 @@ impl World {
 
     /// An attempt of `a` to connect has arrived at `b`.
     pub(crate) fn connect(&mut self, a: usize, b: usize) {
-        if !self.is_up(a) || !self.net.is_open(a, b) {
+        if !self.is_up(a) || !self.net.is_open(a, b) || !self.scenario.network.can_dial(a, b) {
             return;
         }
         let lives = [a, b].map(|h| (h, self.hosts.get(h).map_or(0, |host| host.life)));
@@ -51,7 +53,7 @@ impl World {
             self.break_stream(standing, idle);
         }
         let stream = self.net.open(Kind::Gossip, one, other);
-        for (h, peer) in [(a, b), (b, a)] {
+        for (h, peer, how) in [(a, b, Connection::Dialled), (b, a, Connection::Made)] {
             let Some(id) = self.hosts.get(peer).map(|host| host.id) else { continue };
             let Some(live) = self.live(h) else { continue };
             live.roles.insert(stream, Role::Gossip(peer));
@@ -59,15 +61,15 @@ impl World {
             links.opened(stream);
             // As with libp2p, the first connection to a peer and the end of the last one are told.
             if links.count() == 1 {
-                self.tell_link(h, id, true);
+                self.tell_link(h, id, how);
             } else {
                 live.ungreeted.insert(stream);
             }
         }
     }
 
-    fn tell_link(&mut self, h: usize, peer: NodeId, up: bool) {
-        let (gossip, router) = wiring::link(peer, up);
+    fn tell_link(&mut self, h: usize, peer: NodeId, connection: Connection) {
+        let (gossip, router) = wiring::link(peer, connection);
         self.mail(h, Mail::Gossip(Box::new(gossip)));
         self.mail(h, Mail::Router(Box::new(router)));
     }
@@ -114,7 +116,7 @@ impl World {
                 if links.count() > 0 {
                     return;
                 }
-                self.tell_link(h, id, false);
+                self.tell_link(h, id, Connection::Closed);
             }
             Role::Ask(id) => self.ask_in(h, id, ask::In::Lost),
             Role::Prefill(id) => self.ask_in(h, id, ask::In::Prefill(None)),
@@ -148,10 +150,30 @@ impl World {
         }
     }
 
+    /// A frame about records for a remote member.
+    pub(crate) fn send_by_call(&mut self, h: usize, to: &NodeId, frame: StateFrame) {
+        let Some(there) = self.live(h).and_then(|live| live.roster.get(to).copied()) else {
+            return;
+        };
+        let takes = self.version(there) > 6 && self.hosts.get(there).is_some_and(|it| it.id == *to);
+        let from = self.hosts.get(h).map(|host| host.id).filter(|_| takes);
+        if let Some((from, delay)) = from.zip(self.call_delay(h, there)) {
+            let mail = Mail::State(Box::new(state::In::Frame { from, frame }));
+            self.plan_for(there, self.now + delay, Event::Mail(mail));
+        }
+    }
+
     /// Whether a host's release has this kind of frame.
     fn knows(&self, h: usize, frame: &Direct) -> bool {
-        let new = matches!(frame, Direct::Level(_) | Direct::Profile(_) | Direct::Placed(_));
-        self.version(h) > 5 || !new
+        let since = match frame {
+            Direct::Level(_) | Direct::Profile(_) | Direct::Placed(_) => 6,
+            Direct::Sketch(_)
+            | Direct::Summaries(_)
+            | Direct::SummariesDigest(_)
+            | Direct::Heads(_) => 7,
+            _ => 5,
+        };
+        self.version(h) >= since
     }
 
     /// The host with this identity to which `h` has a gossip stream.
@@ -184,6 +206,10 @@ impl World {
     }
 
     pub(crate) fn frame_arrives(&mut self, h: usize, stream: StreamId, side: Side) {
+        let relay = self.net.stream(stream).and_then(|it| self.hosts.get(it.relay?));
+        if let Some(awake) = relay.map(|it| it.asleep_until).filter(|it| *it > self.now) {
+            return self.plan_arrival(stream, side, awake);
+        }
         let frame = match self.net.arrive(self.now, stream, side) {
             Arrival::Frame(frame) => frame,
             Arrival::Later(at) => return self.plan_arrival(stream, side, at),
@@ -227,6 +253,7 @@ impl World {
     }
 
     fn gossip_frame(&mut self, h: usize, stream: StreamId, peer: usize, bytes: &[u8]) {
+        self.count_work(h, [bytes.len() as u64, 0]);
         let Some(frame) = decode(bytes).ok().filter(|frame| self.knows(h, frame)) else {
             return self.watch.found("wire", h, "a frame between correct nodes cannot be decoded");
         };
@@ -279,6 +306,7 @@ impl World {
 
     pub(crate) fn topic_arrives(&mut self, h: usize, from: usize, bytes: &[u8]) {
         self.digest.bytes(bytes);
+        self.count_work(h, [bytes.len() as u64, 0]);
         let Some(from) = self.hosts.get(from).map(|host| host.id) else { return };
         let now = self.now;
         if let Some(live) = self.live(h) {
@@ -356,11 +384,10 @@ impl World {
     ) -> Option<StreamId> {
         let there = self.live(h)?.roster.get(node).copied()?;
         let is_there = self.hosts.get(there).is_some_and(|host| host.id == *node);
-        if !self.is_up(there) || !self.net.is_open(h, there) || !is_there {
-            return None;
-        }
+        let relay = self.relay(h, there).filter(|_| self.is_up(there) && is_there)?;
         let [from, to] = [h, there].map(|h| (h, self.hosts.get(h).map_or(0, |host| host.life)));
         let stream = self.net.open(kind, from, to);
+        self.net.set_relay(stream, relay);
         self.send(h, stream, Frame::Data { head, body: Vec::new() });
         Some(stream)
     }
@@ -373,7 +400,7 @@ impl World {
                 continue;
             };
             let known = gossip::In::Known {
-                cert: crate::host::cert(&host.keypair),
+                cert: host.cert.clone(),
                 contact: contact(&self.scenario, other),
             };
             self.mail(h, Mail::Gossip(Box::new(known)));

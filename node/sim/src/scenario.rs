@@ -9,6 +9,7 @@ pub use faults::Faults;
 
 use protocol::hash::GRANULE;
 use protocol::plan::Role;
+use protocol::site::{NODES_MAX, SITE_NODES_MAX};
 use serde::{Deserialize, Serialize};
 
 /// A scenario. Every key has a default, so that a file says only what it changes.
@@ -164,6 +165,8 @@ pub struct Network {
     pub idle_s: u64,
     /// Sites; the nodes belong to them in turn (1).
     pub sites: u32,
+    /// The last so many sites are behind NAT, so other sites reach their nodes only through hubs (0).
+    pub nat_sites: u32,
     /// Round trip between two sites, in milliseconds (50).
     pub wan_rtt_ms: u64,
     /// Bytes per second from a site to the others (12500000, which is 100 Mbit/s).
@@ -173,6 +176,14 @@ pub struct Network {
 impl Network {
     pub(crate) fn site(&self, host: usize) -> usize {
         host % self.sites.max(1) as usize
+    }
+
+    pub(crate) fn is_behind_nat(&self, host: usize) -> bool {
+        self.site(host) + self.nat_sites as usize >= self.sites.max(1) as usize
+    }
+
+    pub(crate) fn can_dial(&self, from: usize, to: usize) -> bool {
+        self.site(from) == self.site(to) || !self.is_behind_nat(to)
     }
 }
 
@@ -263,6 +274,7 @@ impl Default for Network {
             topic_delay_max_ms: 60,
             idle_s: 5,
             sites: 1,
+            nat_sites: 0,
             wan_rtt_ms: 50,
             wan_bytes_s: 12.5e6,
         }
@@ -330,7 +342,7 @@ impl Scenario {
     /// # Errors
     /// Names the key and its range.
     pub fn check(&self) -> Result<(), ScenarioError> {
-        within("nodes", self.nodes, 1, 1024, "1 to 1024")?;
+        within("nodes", self.nodes as usize, 1, NODES_MAX, "1 to 1024")?;
         within("seconds", self.seconds, 1, 7 * 24 * 3600, "1 to 604800")?;
         within("heal_seconds", self.heal_seconds, 1, 24 * 3600, "1 to 86400")?;
         if let Err(error) = self.policy.parse::<router::Policy>() {
@@ -384,6 +396,15 @@ impl Scenario {
         within("network.topic_delay_max_ms", late, 0, 60_000, "0 to 60000")?;
         within("network.idle_s", n.idle_s, 1, 600, "1 to 600")?;
         within("network.sites", n.sites, 1, 64, "1 to 64")?;
+        within("network.nat_sites", n.nat_sites, 0, n.sites - 1, "fewer than network.sites")?;
+        let site_nodes = self.nodes.div_ceil(n.sites) as usize;
+        within(
+            "nodes per site",
+            site_nodes,
+            1,
+            SITE_NODES_MAX,
+            "at most 256; raise network.sites",
+        )?;
         within("network.wan_rtt_ms", n.wan_rtt_ms, 0, 1000, "0 to 1000")?;
         within("network.wan_bytes_s", n.wan_bytes_s, 1.0, 1e12, "1 to 1e12")?;
         self.faults.check(self.nodes)

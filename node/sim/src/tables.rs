@@ -158,28 +158,22 @@ impl World {
         self.mail(h, Mail::Store(Box::new(kvstore::In::Purge { call, blocks, tombstones: known })));
     }
 
-    fn arrives(&mut self, from: usize, to: usize) -> bool {
-        let lost = self.stormy && self.fates.of("calls").share(self.scenario.faults.frame_loss);
-        !lost && self.net.is_open(from, to)
-    }
-
     fn call(&mut self, h: usize, to: NodeId, call: &Call) {
         let Some(live) = self.live(h) else { return };
         let (number, there) = (live.next(), live.roster.get(&to).copied());
         self.tables(h).map(|it| it.calls.insert(to, number));
         // Nothing listens on a host that is down or too old, and its refusal is quick.
-        let listens =
-            there.is_some_and(|there| self.tables(there).is_some() || !self.net.is_open(h, there));
+        let listens = there
+            .is_some_and(|there| self.tables(there).is_some() || self.relay(h, there).is_none());
         self.timer(
             h,
             if listens { REPLY_WITHIN } else { Span::millis(5) },
             Timer::Unanswered(to, number),
         );
-        if let Some(there) = there.filter(|there| self.arrives(h, *there)) {
+        if let Some((there, delay)) = there.and_then(|it| Some((it, self.call_delay(h, it)?))) {
             let (life, bytes) =
                 (self.hosts.get(h).map_or(0, |host| host.life), encode(call).unwrap_or_default());
-            let at = self.now + self.net.delay(h, there);
-            self.plan_for(there, at, Event::Call { from: (h, life, number), bytes });
+            self.plan_for(there, self.now + delay, Event::Call { from: (h, life, number), bytes });
         }
     }
 
@@ -198,10 +192,9 @@ impl World {
             return;
         };
         let caller_lives = self.hosts.get(to).is_some_and(|host| host.life == life);
-        if let Some(from) =
-            self.hosts.get(h).map(|host| host.id).filter(|_| caller_lives && self.arrives(h, to))
-        {
-            let (at, bytes) = (self.now + self.net.delay(h, to), encode(reply).unwrap_or_default());
+        let from = self.hosts.get(h).map(|host| host.id).filter(|_| caller_lives);
+        if let Some((from, delay)) = from.zip(self.call_delay(to, h)) {
+            let (at, bytes) = (self.now + delay, encode(reply).unwrap_or_default());
             self.plan_for(to, at, Event::Reply { from, number, bytes });
         }
     }

@@ -124,6 +124,7 @@ impl World {
                 self.plan_for(peer, at, Event::Closed { stream: id, peer: h });
             }
         }
+        self.relay_stopped(h);
         self.clients_cut_off(h);
         self.clerks_cut_off(h);
         self.members_changed();

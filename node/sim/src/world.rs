@@ -194,8 +194,21 @@ impl World {
             self.ring.push_back((self.now, host.map(|(h, _)| h), event.words()));
         }
         match host {
-            Some((h, _)) => self.happen_to(h, event),
+            Some((h, _)) => {
+                self.count_work(h, [0, 1]);
+                self.happen_to(h, event);
+            }
             None => self.happen(event),
+        }
+    }
+
+    /// Adds to [`Host::work`].
+    pub(crate) fn count_work(&mut self, h: usize, [bytes, events]: [u64; 2]) {
+        let counts = self.stormy && self.now.0 * 2 > Span::secs(self.scenario.seconds.into()).0;
+        if let Some(Host { work: [all_bytes, all_events], .. }) =
+            self.hosts.get_mut(h).filter(|_| counts)
+        {
+            (*all_bytes, *all_events) = (*all_bytes + bytes, *all_events + events);
         }
     }
 
@@ -460,9 +473,17 @@ impl World {
             Delivery::HandedOver => self.advance_drain(h, true),
             Delivery::Direct { to, frame } => self.send_direct(h, &to, frame),
             Delivery::Publish(message) => self.publish(h, &message),
-            Delivery::Dial { node, contact } => self.dial(h, node, &contact),
+            Delivery::Dial { node, contact } | Delivery::Link { node, contact } => {
+                self.dial(h, node, &contact);
+            }
+            Delivery::Call(to, frame) => self.send_by_call(h, &to, *frame),
+            Delivery::Topology(topology) => {
+                if let Some(live) = self.live(h) {
+                    live.topology = *topology;
+                }
+            }
             Delivery::Hangup(node) | Delivery::Disallow(node) => self.hang_up(h, &node),
-            Delivery::Allow(_) | Delivery::Renewed(_) => {}
+            Delivery::Allow(_) | Delivery::Renewed(_) | Delivery::Tenants(..) => {}
             Delivery::Level(level) => self.keep_level(h, level),
             Delivery::Incompatible { node, reason } => self.watch.incompatible(h, node, reason),
             Delivery::Member(view) => self.member_changed(h, &view),

@@ -90,6 +90,8 @@ impl Dispatcher {
                 Delivery::Direct { to, frame } => self.to_network(Command::Direct(to, Box::new(frame))),
                 Delivery::Publish(message) => self.to_network(Command::Publish(message)),
                 Delivery::Dial { node, contact } => self.to_network(Command::Contact(node, contact)),
+                Delivery::Link { node, contact } => self.to_network(Command::Link(node, contact)),
+                Delivery::Call(to, frame) => self.to_transfer_agent(TransferMessage::Records(to, frame)),
                 Delivery::Hangup(node) => self.to_network(Command::Hangup(node)),
                 Delivery::Fetch(op) => self.to_transfer_agent(TransferMessage::Fetch(op)),
                 Delivery::CancelFetch(op) => self.to_transfer_agent(TransferMessage::CancelFetch(op)),
@@ -103,6 +105,8 @@ impl Dispatcher {
                 | Delivery::Twin { .. }
                 | Delivery::Renewed(_)
                 | Delivery::Level(_)
+                | Delivery::Topology(_)
+                | Delivery::Tenants(..)
                 | Delivery::JumpPast(_)
                 // Of the block manager.
                 | Delivery::Engine(..)

@@ -17,7 +17,7 @@ use wiring::{Delivery, Effect, Input};
 /// Frames of peers that may wait for this actor; more wait in the network task.
 pub(crate) const MAIL_MAX: usize = 1024;
 /// Frames that may wait for the records actor; each may have a mebibyte.
-const RECORDS_MAIL_MAX: usize = 64;
+pub(crate) const RECORDS_MAIL_MAX: usize = 64;
 /// Polling interval for the wall clock, by which certificates are renewed and expire.
 const WALL_CLOCK_EVERY: Duration = Duration::from_secs(2);
 
@@ -102,6 +102,8 @@ fn membership_event(dispatcher: &Dispatcher, delivery: Delivery) -> Option<Membe
         Delivery::Member(view) => MembershipEvent::Member(view),
         Delivery::Twin { theirs, contact, .. } => MembershipEvent::Twin(theirs, contact),
         Delivery::Renewed(cert) => MembershipEvent::Renewed(Box::new(cert)),
+        Delivery::Topology(topology) => MembershipEvent::Topology(topology),
+        Delivery::Tenants(site, used) => MembershipEvent::Tenants(site, used),
         Delivery::Level(level) => MembershipEvent::Level(level),
         Delivery::JumpPast(counter) => MembershipEvent::JumpPast(counter),
         Delivery::Incompatible { node, reason } => {
@@ -120,15 +122,13 @@ pub(crate) async fn receive(
 ) {
     let [gossip_mail, records_mail] =
         [MAIL_MAX, RECORDS_MAIL_MAX].map(|most| Arc::new(Semaphore::new(most)));
-    let link = |peer, up| {
-        let (gossip, router) = wiring::link(peer, up);
-        dispatcher.send(Input::Router(router));
-        Input::Gossip(gossip)
-    };
     while let Some(event) = events.recv().await {
         let input = match event {
-            network::Event::Connected(peer) => link(peer, true),
-            network::Event::Disconnected(peer) => link(peer, false),
+            network::Event::Connection(peer, connection) => {
+                let (gossip, router) = wiring::link(peer, connection);
+                dispatcher.send(Input::Router(router));
+                Input::Gossip(gossip)
+            }
             network::Event::Direct(from, Direct::Tenants(report)) => {
                 tenants.hear(from, *report);
                 continue;

@@ -87,12 +87,14 @@ pub(crate) enum TransferMessage {
     Fetch(FetchOp),
     CancelFetch(OpId),
     Upload(Box<kvstore::Upload>),
-    /// A member's state has changed, or it has restarted.
+    /// A member's state has changed, or it has restarted or entered the mesh.
     Member {
         member: NodeId,
         state: MemberState,
         restarted: bool,
     },
+    /// A frame about records for a remote member.
+    Records(NodeId, Box<protocol::wire::state::StateFrame>),
     /// This node has a new certificate.
     Renewed,
     /// Tell the router what the paths to peers measure.
@@ -124,6 +126,10 @@ pub(crate) enum MembershipEvent {
     Twin(Incarnation, Contact),
     /// This node's renewed certificate.
     Renewed(Box<MemberCert>),
+    /// Gateways or relays have changed.
+    Topology(Box<gossip::Topology>),
+    /// What another site has used of the quotas.
+    Tenants(String, Vec<protocol::tenant::Used>),
     /// The site's level rose.
     Level(u16),
     /// Others have seen this node with this boot counter, which it has not reached.

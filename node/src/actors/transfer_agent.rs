@@ -10,22 +10,42 @@ use fetches::Fetches;
 use host::Services;
 use protocol::event::MemberState;
 use protocol::id::NodeId;
-use protocol::kv::BUCKET;
+use protocol::kv::{BUCKET, Call};
 use protocol::op::FetchOp;
+use protocol::wire::state::StateFrame;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 use wiring::Input;
+
+/// Frames about records on their way to remote members; more are dropped and sent again.
+const RECORD_CALLS_MAX: usize = 256;
 
 pub(crate) struct TransferAgent;
 
 pub(crate) struct State {
-    pub(crate) peers: Peers,
-    pub(crate) fetches: Fetches,
+    peers: Peers,
+    fetches: Fetches,
     /// What peers get from this node, for as long as this actor lives.
-    pub(crate) services: Arc<Services>,
+    services: Arc<Services>,
+    record_calls: Arc<Semaphore>,
+    /// What the router knows of each path.
+    reported: BTreeMap<NodeId, router::In>,
 }
 
 impl State {
+    pub(crate) fn new(peers: Peers, fetches: Fetches, services: Arc<Services>) -> Self {
+        let record_calls = Arc::new(Semaphore::new(RECORD_CALLS_MAX));
+        Self { peers, fetches, services, record_calls, reported: BTreeMap::new() }
+    }
+
+    fn send_records(&self, to: NodeId, frame: Box<StateFrame>) {
+        let Ok(permit) = self.record_calls.clone().try_acquire_owned() else { return };
+        let peers = self.peers.clone();
+        tokio::spawn(async move { drop((peers.call(to, &Call::State(frame)).await, permit)) });
+    }
+
     fn fetch(&mut self, op: FetchOp) {
         let (requests, local) = (&self.services.requests, &self.services.requests.local);
         let pool = op.blocks.first().and_then(|(key, _)| local.pools.get(key.storage));
@@ -69,7 +89,8 @@ impl State {
     }
 
     /// Keeps the connections in step with a member's state.
-    fn follow(&self, member: NodeId, state: MemberState, restarted: bool) {
+    fn follow(&mut self, member: NodeId, state: MemberState, restarted: bool) {
+        self.reported.remove(&member);
         let transfer = &self.peers.transfer;
         if restarted {
             // Connections to its earlier process are dead, and that one's failures say nothing of this one.
@@ -77,6 +98,10 @@ impl State {
             transfer.readmit(&member);
         }
         match state {
+            // If its path has failed, that is dialled again at the next report.
+            MemberState::Alive if self.peers.members.is_remote(&member) => {
+                transfer.readmit(&member);
+            }
             // Connects ahead of need, so that the round trip is known before the first fetch is priced.
             MemberState::Alive => self.dial(member),
             MemberState::Dead | MemberState::Left => transfer.disconnect(&member),
@@ -94,18 +119,21 @@ impl State {
     }
 
     /// A peer without a path is dialled in the background, so that no request has to find out.
-    fn report_paths(&self) {
+    fn report_paths(&mut self) {
         let Peers { members, transfer } = &self.peers;
         for path in transfer.paths() {
             if path.no_path && members.is_alive(&path.node) && transfer.is_due(&path.node) {
                 self.dial(path.node);
             }
-            self.services.requests.dispatcher.send(Input::Router(router::In::Path {
+            let input = router::In::Path {
                 node: path.node,
                 rtt_ms: path.rtt_ms.unwrap_or(0.0) as f32,
                 bytes_s: path.bandwidth_bytes_s.unwrap_or(0.0),
                 reachable: !path.no_path && path.quarantined_ms.is_none_or(|left| left == 0),
-            }));
+            };
+            if self.reported.insert(path.node, input.clone()).as_ref() != Some(&input) {
+                self.services.requests.dispatcher.send(Input::Router(input));
+            }
         }
     }
 }
@@ -136,6 +164,7 @@ impl Actor for TransferAgent {
             TransferMessage::Member { member, state: now, restarted } => {
                 state.follow(member, now, restarted);
             }
+            TransferMessage::Records(to, frame) => state.send_records(to, frame),
             TransferMessage::Renewed => state.peers.transfer.set_hello(state.peers.members.hello()),
             TransferMessage::ReportPaths => state.report_paths(),
         }

@@ -9,7 +9,7 @@ use crate::requests::entry::Requests;
 use audit::Audit;
 use axum::Json;
 use axum::extract::State;
-use protocol::event::{EngineReport, MemberState, MemberView};
+use protocol::event::{EngineReport, MemberState, MemberView, Peering};
 use protocol::state::RecordKind;
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
 use std::sync::Arc;
@@ -84,7 +84,7 @@ fn path(path: &PathStats) -> types::Path {
     }
 }
 
-fn member(view: &MemberView, paths: &[PathStats]) -> types::Member {
+fn member(view: &MemberView, paths: &[PathStats], topology: &gossip::Topology) -> types::Member {
     let engine =
         |EngineReport { kind, engine, model, load, .. }: &EngineReport| types::MemberEngine {
             name: format!("{kind}/{}", engine.0),
@@ -109,6 +109,14 @@ fn member(view: &MemberView, paths: &[PathStats]) -> types::Member {
         address: view.contact.cluster.first().cloned(),
         wire: view.version,
         site: view.contact.site.clone(),
+        peering: match view.peering {
+            Peering::Mesh => "mesh",
+            Peering::Link => "link",
+            Peering::None => "none",
+        }
+        .into(),
+        gateway: topology.gateways.contains(&view.node),
+        hubs: topology.relays_of(&view.contact.site).iter().map(ToString::to_string).collect(),
         labels: view.profile.labels.clone(),
         taints: view.profile.taints.clone(),
         incarnation: view.incarnation.counter,
@@ -183,7 +191,8 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
         blocks: bucket.store.counts().map(|(outcome, count)| (outcome.into(), count)).into(),
     });
     let work = drain.work(engines.attempts());
-    let nodes = members.views.read().values().map(|view| member(view, &paths)).collect();
+    let topology = members.topology.read().clone();
+    let nodes = members.views.read().values().map(|view| member(view, &paths, &topology)).collect();
     let jobs = sources.requests.jobs.list().into_iter();
     let all = engines.all();
     let (failed_engines, engines) = all.values().map(engine).partition(|it| it.state == "failed");
@@ -194,6 +203,7 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
         warnings: reach
             .warnings
             .into_iter()
+            .chain(members.site_warnings())
             .chain(all.values().flat_map(|engine| engine.warnings(pools)))
             .chain(
                 all.values().filter_map(|it| Some(it.instance.as_ref()?.queue.warning()?.into())),

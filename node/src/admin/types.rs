@@ -71,6 +71,12 @@ responses! {
         address: Option<String>,
         wire: Option<u16>,
         site: String,
+        /// How it is heard: `mesh`, `link` for one of the few connections between sites, or `none` for summaries only.
+        peering: String,
+        /// It tells the other sites of its own.
+        gateway: bool,
+        /// The members through which other sites reach it if they cannot dial it.
+        hubs: Vec<String>,
         labels: Vec<String>,
         taints: Vec<String>,
         incarnation: u64,

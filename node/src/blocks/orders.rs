@@ -23,9 +23,16 @@ impl Orders {
         }
     }
 
-    /// To every member, this node included.
+    /// To every member, this node included. The end of a session is frequent and only frees room early, so of the
+    /// remote members it goes to those that have just been used.
     pub(crate) async fn to_all(&self, order: &Order) -> Answers<Done> {
         let one = async |member| (member, self.to(member, order.clone()).await);
-        futures::future::join_all(self.peers.members.all().map(one)).await
+        let Peers { members, transfer } = &self.peers;
+        let is_told = |member: &NodeId| {
+            !matches!(order, Order::Final(..))
+                || !members.is_remote(member)
+                || transfer.is_in_use(member)
+        };
+        futures::future::join_all(members.all().filter(is_told).map(one)).await
     }
 }

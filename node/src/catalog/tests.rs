@@ -44,6 +44,7 @@ fn view(node: u8, state: MemberState, cards: &[&ModelCard]) -> (NodeId, MemberVi
         node,
         incarnation: Incarnation::default(),
         state,
+        peering: Default::default(),
         version: None,
         contact: Contact::default(),
         engines: cards.iter().map(engine).collect(),

@@ -22,15 +22,33 @@ fn block_paths(status: &Status) -> Vec<String> {
         .collect()
 }
 
-/// One line for each member that is alive but cannot be dialled.
-fn indirect_paths(status: &Status) -> impl Iterator<Item = String> {
+/// One line for each site that has gateways.
+fn sites(status: &Status) -> impl Iterator<Item = String> {
+    let mut sites = BTreeMap::<_, Vec<_>>::new();
+    for node in status.nodes.iter().filter(|node| node.gateway) {
+        sites.entry((&node.site, &node.hubs)).or_default().push(node.id.clone());
+    }
+    let list =
+        |ids: &[String]| ids.iter().map(|id| format!("{id:.8}")).collect::<Vec<_>>().join(", ");
+    sites.into_iter().map(move |((site, hubs), gateways)| {
+        let hubs = if hubs.is_empty() { "none".into() } else { list(hubs) };
+        format!("site {site}: gateways {}; hubs {hubs}", list(&gateways))
+    })
+}
+
+/// One line for each living member that cannot be dialled, or is in another site and has been used.
+fn far_paths(status: &Status) -> impl Iterator<Item = String> {
     status.nodes.iter().filter(|node| node.state == "alive").filter_map(|node| {
         let path = node.path.as_ref()?;
         let way = match (&path.relay, path.no_path) {
             (_, true) => "none, so it gets no requests from here".to_owned(),
             _ if path.via.as_deref() == Some("punched") => "direct, through a hole in NAT".into(),
             (Some(relay), _) if *relay == status.id => "its uplink".into(),
-            (relay, _) => format!("through {:.8}", relay.as_ref()?),
+            (Some(relay), _) => format!("through {relay:.8}"),
+            _ if matches!(&*node.peering, "link" | "none") => {
+                format!("direct, {}", path.via.as_ref()?)
+            }
+            _ => return None,
         };
         let rtt =
             path.rtt_ms.filter(|_| !path.no_path).map(|ms| format!(", round trip {ms:.0} ms"));
@@ -73,7 +91,8 @@ fn overview(status: &Status) -> Vec<String> {
     if let Some(Wire { version, min, level }) = status.wire {
         lines.push(format!("wire: version {version} (oldest spoken: {min}), site level {level}"));
     }
-    lines.extend(indirect_paths(status));
+    lines.extend(sites(status));
+    lines.extend(far_paths(status));
     lines.extend(block_paths(status));
     for engine in &status.engines {
         let (name, deaths) = (&engine.name, engine.deaths);

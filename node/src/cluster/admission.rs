@@ -6,6 +6,7 @@ use crate::clock::Clock;
 use crate::database::get;
 use crate::events::{Event, Events};
 use protocol::sign::Keypair;
+use protocol::site::NODES_MAX;
 use protocol::trust::{JoinRole, JoinToken, MemberCert};
 use protocol::wire::handshake::VERSION_6;
 use protocol::wire::join::{Admission, JoinAnswer, JoinRefusal, JoinRequest};
@@ -59,8 +60,8 @@ impl Admissions {
         if request.node == members.id || members.is_alive(&request.node) {
             return Err(JoinRefusal::Twin);
         }
-        if members.all().filter(|node| *node != request.node).count() >= router::NODES_MAX {
-            return Err(JoinRefusal::Full(router::NODES_MAX as u32));
+        if members.all().filter(|node| *node != request.node).count() >= NODES_MAX {
+            return Err(JoinRefusal::Full(NODES_MAX as u32));
         }
         Ok(token)
     }

@@ -11,6 +11,7 @@ use common::files::{read_text, unquote};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use protocol::sign::Keypair;
+use protocol::site::SITE_NODES_MAX;
 use protocol::trust::JoinToken;
 use protocol::wire::join::{Admission, JoinRefusal};
 use std::io::{BufRead, IsTerminal};
@@ -124,6 +125,18 @@ async fn join_when_ready(
     }
 }
 
+/// A request to join names no site, so the joiner counts.
+fn check_room(dir: &DataDir, admission: &Admission) -> Result<(), CliError> {
+    let site = &dir.config.node.site;
+    if admission.members.iter().filter(|(_, it)| it.site == *site).count() < SITE_NODES_MAX {
+        return Ok(());
+    }
+    Err(CliError::new(
+        format!("the site {site:?} has reached its limit of {SITE_NODES_MAX} members"),
+        "join with another --site; dead members count too, until `dynamo-node nodes remove`",
+    ))
+}
+
 /// Proves the token to a member and takes what it gives.
 pub(crate) async fn admission(
     dir: &DataDir,
@@ -144,6 +157,7 @@ pub(crate) async fn admission(
     for address in addresses {
         match join_when_ready(*address, token, &dir.keypair).await {
             Ok(admission) => {
+                check_room(dir, &admission)?;
                 let membership = Membership::admitted(token.fields.issuer, &admission);
                 for (cert, contact) in admission.members.clone() {
                     let node = cert.node;

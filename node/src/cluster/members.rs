@@ -12,7 +12,7 @@ use protocol::id::{Incarnation, NodeId, TenantId};
 use protocol::sign::Keypair;
 use protocol::time::Time;
 use protocol::wire::handshake::{Hello, VERSION, VERSION_MIN};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU16};
 use tables::AccessView;
 use tokio::sync::{SetOnce, watch};
@@ -42,6 +42,7 @@ pub(crate) struct Members {
     pub(crate) leaves: AtomicBool,
     /// Each member as gossip sees it, this node included.
     pub(crate) views: RwLock<BTreeMap<NodeId, MemberView>>,
+    pub(crate) topology: RwLock<gossip::Topology>,
     /// The site's level, once it is on disk.
     pub(crate) level: AtomicU16,
     pub(crate) reach: RwLock<Reach>,
@@ -79,6 +80,7 @@ impl Members {
             caught_up: SetOnce::new(),
             leaves: AtomicBool::new(false),
             views: RwLock::default(),
+            topology: RwLock::default(),
             level: dir.level.into(),
             reach: RwLock::default(),
             rejoins: Mutex::default(),
@@ -160,6 +162,43 @@ impl Members {
     pub(crate) fn is_far(&self, node: &NodeId) -> bool {
         let is_other = |site: &String| !site.is_empty() && *site != self.contact.site;
         self.view_of(node, |view| is_other(&view.contact.site)) == Some(true)
+    }
+
+    /// Whether a member is outside the mesh.
+    pub(crate) fn is_remote(&self, node: &NodeId) -> bool {
+        self.view_of(node, MemberView::is_remote) == Some(true)
+    }
+
+    pub(crate) fn is_gateway(&self) -> bool {
+        self.topology.read().gateways.contains(&self.id)
+    }
+
+    /// The other sites of which every member that has not left is dead.
+    pub(crate) fn lost_sites(&self) -> BTreeSet<String> {
+        let (views, mut is_lost) = (self.views.read(), BTreeMap::new());
+        for view in views.values().filter(|it| it.is_remote() && it.state != MemberState::Left) {
+            *is_lost.entry(&view.contact.site).or_insert(true) &= view.state == MemberState::Dead;
+        }
+        is_lost.into_iter().filter(|(_, is_lost)| *is_lost).map(|(site, _)| site.clone()).collect()
+    }
+
+    /// What is wrong between the sites, for operators.
+    pub(crate) fn site_warnings(&self) -> Vec<String> {
+        let lost = self.lost_sites().into_iter().map(|site| {
+            format!(
+                "no member of site {site:?} is heard; check that they run, and that they and this site can dial a \
+                 common member (see docs/edge.md)"
+            )
+        });
+        let contradicted = self.topology.read().contradicted.clone();
+        let contradicted = contradicted.into_iter().map(|(gateway, member)| {
+            let (gateway, member) = (gateway.short(), member.short());
+            format!(
+                "gateway {gateway} calls its neighbour {member} dead, but others hear it; check the network between \
+                 the two, or remove {gateway} if it is not to be trusted"
+            )
+        });
+        lost.chain(contradicted).collect()
     }
 
     /// A member's state; `None` if gossip does not know it.

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use wiring::Connections;
+use wiring::{Connection, Connections};
 
 mod direct;
 mod sockets;
@@ -55,6 +55,8 @@ pub(crate) enum Command {
     Allow(NodeId),
     /// Where a member may be reached; dialled until connected.
     Contact(NodeId, Contact),
+    /// Dial a remote member once.
+    Link(NodeId, Contact),
     /// The addresses of the peer that the user named.
     Dial(Vec<SocketAddr>),
     /// Close the connections to a member; it may come back.
@@ -66,10 +68,8 @@ pub(crate) enum Command {
 /// What the network tells the node.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// First connection to a member is up.
-    Connected(NodeId),
-    /// Last connection to a member is gone.
-    Disconnected(NodeId),
+    /// The first connection to a member is up, or the last is gone.
+    Connection(NodeId, Connection),
     /// A frame from a member.
     Direct(NodeId, Direct),
     /// A message on the topic, as a member passed it on.
@@ -130,6 +130,10 @@ pub(crate) fn peer_id(node: &NodeId) -> Option<PeerId> {
 /// Node behind a PeerId; `None` for other key types.
 fn node_id(peer: &PeerId) -> Option<NodeId> {
     peer.to_bytes().strip_prefix(&PEER_ID)?.try_into().ok().map(NodeId)
+}
+
+fn addresses(contact: &Contact) -> Vec<Multiaddr> {
+    contact.cluster.iter().filter_map(|it| it.parse().ok()).map(multiaddr).collect()
 }
 
 /// Messages carry no author of libp2p's: what they say is signed by whom it concerns, and a topic
@@ -254,12 +258,17 @@ impl Network {
                 self.peers.entry(node).or_default();
             }
             Command::Contact(node, contact) if node != self.me => {
-                let addresses =
-                    contact.cluster.iter().filter_map(|a| a.parse().ok()).map(multiaddr).collect();
-                self.peers.entry(node).or_default().addresses = addresses;
+                self.peers.entry(node).or_default().addresses = addresses(&contact);
                 self.redial();
             }
             Command::Contact(..) => {}
+            Command::Link(node, contact) => {
+                let Some(peer) = peer_id(&node) else { return };
+                let options = DialOpts::peer_id(peer).addresses(addresses(&contact));
+                if let Err(error) = self.swarm.dial(options.build()) {
+                    tracing::trace!(%error, "could not dial a peer");
+                }
+            }
             Command::Dial(addresses) => self.hints = addresses,
             Command::Hangup(node) => {
                 if let Some(peer) = peer_id(&node) {
@@ -379,14 +388,24 @@ impl Network {
     fn observe(&mut self, event: SwarmEvent<BehaviourEvent>) -> Vec<Event> {
         match event {
             SwarmEvent::ConnectionEstablished {
-                peer_id, connection_id, num_established, ..
+                peer_id,
+                connection_id,
+                num_established,
+                endpoint,
+                ..
             } => {
                 let Some(node) = node_id(&peer_id) else { return Vec::new() };
                 let peer = self.peers.entry(node).or_default();
                 peer.connections.opened(connection_id);
                 peer.pause = Duration::ZERO;
                 peer.next_dial = None;
-                if num_established.get() == 1 { vec![Event::Connected(node)] } else { Vec::new() }
+                let is_direct = !endpoint.get_remote_address().starts_with(&pipe_address());
+                let how = if endpoint.is_dialer() && is_direct {
+                    Connection::Dialled
+                } else {
+                    Connection::Made
+                };
+                Vec::from_iter((num_established.get() == 1).then_some(Event::Connection(node, how)))
             }
             SwarmEvent::ConnectionClosed { peer_id, connection_id, num_established, .. } => {
                 let Some(node) = node_id(&peer_id) else { return Vec::new() };
@@ -398,7 +417,7 @@ impl Network {
                     return Vec::new();
                 }
                 peer.clear_queue();
-                vec![Event::Disconnected(node)]
+                vec![Event::Connection(node, Connection::Closed)]
             }
             SwarmEvent::Behaviour(BehaviourEvent::Topic(gossipsub::Event::Message {
                 propagation_source,

@@ -2,6 +2,7 @@
 
 use crate::actors::tables::TablesRef;
 use futures::{StreamExt, stream};
+use protocol::event::{MemberView, Peering};
 use protocol::id::NodeId;
 use protocol::tables::Pulled;
 use protocol::wire::join::{Credentials, JoinRefusal};
@@ -94,11 +95,16 @@ impl Puller {
         }
     }
 
-    /// Asks all members, because any single one may have been removed meanwhile.
+    /// Asks the whole site and some other members, because any single one may have been removed meanwhile.
     pub(crate) async fn catch_up(&self) {
         let members = &self.tables.members;
+        let known = members.others().into_iter().filter_map(|node| members.roster.get(&node));
+        let (near, mut far): (Vec<_>, Vec<_>) =
+            known.partition(|it| it.contact.site == members.contact.site);
+        far.sort_by_key(|it| !it.contact.is_public());
+        let asked = near.iter().chain(far.iter().take(ASKED_AT_ONCE));
         let mut addresses = self.named.lock().clone();
-        addresses.extend(members.others().iter().flat_map(|node| members.roster.addresses(node)));
+        addresses.extend(asked.flat_map(|it| members.roster.addresses(&it.cert.node)));
         addresses.sort_unstable();
         addresses.dedup();
         self.pull_from(addresses).await;
@@ -111,7 +117,11 @@ impl Puller {
         while access.wait_for(|it| it.lacks_secrets).await.is_ok() {
             let mut others = members.issuers().into_iter().collect::<Vec<_>>();
             others.retain(|(node, _)| *node != members.id && members.is_alive(node));
-            others.sort_by_key(|(_, is_issuer)| !is_issuer);
+            let may_be_hidden =
+                |view: &MemberView| view.peering == Peering::None && !view.contact.is_public();
+            others.sort_by_cached_key(|(node, is_issuer)| {
+                (members.view_of(node, may_be_hidden), !is_issuer)
+            });
             let lacks = || members.access.borrow().lacks_secrets;
             for (node, _) in others {
                 if lacks() {

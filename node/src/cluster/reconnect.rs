@@ -89,7 +89,19 @@ impl Search {
 
     async fn search(&self, known: &BTreeMap<NodeId, KnownMember>) -> Reach {
         let nobody = known.keys().all(|id| self.members.is_missing(id));
-        let attempts: Vec<_> = known.values().map(|member| self.check(member, nobody)).collect();
+        let lost =
+            if self.members.is_gateway() { self.members.lost_sites() } else { BTreeSet::new() };
+        let paths = self.transfer.paths();
+        // A remote member is looked for by its own site, and a whole site by the gateways.
+        let is_due = |KnownMember { cert, contact }: &&KnownMember| {
+            let has_failed = || paths.iter().any(|path| path.node == cert.node && path.no_path);
+            nobody
+                || !self.members.is_remote(&cert.node)
+                || lost.contains(&contact.site)
+                || self.members.is_alive(&cert.node) && has_failed()
+        };
+        let attempts: Vec<_> =
+            known.values().filter(is_due).map(|member| self.check(member, nobody)).collect();
         let attempts = stream::iter(attempts).buffered(ASKED_AT_ONCE).collect::<Vec<_>>();
         let named = async { if nobody { self.check_named(known).await } else { None } };
         let (members, named) = tokio::join!(attempts, named);

@@ -9,8 +9,9 @@ use crate::cluster::members::Members;
 use crate::cluster::network;
 use crate::database::put;
 use crate::jobs::Jobs;
+use crate::tenants::Tenants;
 use common::CliError;
-use protocol::event::{MemberState, MemberView};
+use protocol::event::{Contact, MemberState, MemberView};
 use protocol::id::NodeId;
 use protocol::trust::MemberCert;
 use serde::Serialize;
@@ -25,6 +26,7 @@ pub(crate) struct Watch {
     pub(crate) records: Arc<Records>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) tables: TablesRef,
+    pub(crate) tenants: Arc<Tenants>,
     pub(crate) network: mpsc::Sender<network::Command>,
     pub(crate) duplicates: Duplicates,
     pub(crate) jobs: Jobs,
@@ -46,6 +48,8 @@ impl Watch {
                 MembershipEvent::Member(view) => self.update(*view).await,
                 MembershipEvent::Twin(theirs, contact) => self.duplicates.heard(theirs, &contact),
                 MembershipEvent::Renewed(cert) => self.keep_certificate(*cert).await,
+                MembershipEvent::Topology(topology) => *self.members.topology.write() = *topology,
+                MembershipEvent::Tenants(site, used) => self.tenants.hear_site(site, used),
                 MembershipEvent::Level(level) => self.keep_level(level).await,
                 MembershipEvent::JumpPast(counter) => self.jobs.fail(self.jump_past(counter)),
             }
@@ -55,9 +59,17 @@ impl Watch {
     async fn update(&self, view: MemberView) {
         let (members, member) = (&self.members, view.node);
         let heard = matches!(view.state, MemberState::Alive | MemberState::Left);
-        if heard && members.roster.locate(&member, &view.contact) {
-            let _ =
-                self.network.send(network::Command::Contact(member, view.contact.clone())).await;
+        let has_moved = heard && members.roster.locate(&member, &view.contact);
+        let has_crossed = view.is_remote() != members.is_remote(&member);
+        // The network redials only members of the mesh.
+        let contact = match view.is_remote() {
+            true => has_crossed.then(Contact::default),
+            false => has_moved.then(|| view.contact.clone()),
+        };
+        if let Some(contact) = contact {
+            let _ = self.network.send(network::Command::Contact(member, contact)).await;
+        }
+        if has_moved {
             self.remember(&member).await;
         }
         let outdated = view.contact.site == members.contact.site
@@ -74,7 +86,7 @@ impl Watch {
         if other_models {
             self.catalog.relist(&members.views.read());
         }
-        if member != members.id && before != Some((incarnation, state)) {
+        if member != members.id && (has_crossed || before != Some((incarnation, state))) {
             if outdated && state == MemberState::Alive {
                 tracing::warn!(peer = %member.short(), "a member is below the site's level; upgrade it");
             }

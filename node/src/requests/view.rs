@@ -19,6 +19,7 @@ use protocol::site::Home;
 use protocol::state::{RecordKey, RecordKind, StateError};
 use protocol::tenant::Amounts;
 use protocol::time::Span;
+use protocol::wire::handshake::VERSION;
 use std::sync::Arc;
 
 /// One node's view of the cluster.
@@ -94,6 +95,12 @@ impl Cluster for View {
         let Local { members, context, .. } = &*self.requests.local;
         let (bindings, site) = (context.bindings.load(), &members.contact.site);
         match bindings.sites(tenant) {
+            // So that a site that is cut off keeps its responses. Older releases do not know homes.
+            [] if !members.topology.read().gateways.is_empty()
+                && context.loads.older_than(VERSION).is_empty() =>
+            {
+                Ok(Some(Home::of(site)))
+            }
             [] => Ok(None),
             sites if sites.contains(site) => Ok(Some(Home::of(site))),
             sites => Err(format!(
@@ -133,6 +140,7 @@ impl Cluster for View {
     fn holders(&self, prefix: &[PrefixHash]) -> Vec<(NodeId, PrefixHash)> {
         let wiring::request::Context { index, loads, .. } = &*self.requests.local.context;
         let mut runs = index.held(prefix, u32::MAX, loads.forms());
+        runs.extend(loads.held_remotely(prefix, &loads.nodes()));
         // A node's longest run comes last.
         runs.sort_by_key(|run| run.tokens);
         let last = |tokens: u32| prefix[tokens as usize / protocol::hash::GRANULE - 1];

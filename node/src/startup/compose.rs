@@ -200,9 +200,10 @@ pub(super) async fn compose(
         admissions,
         duplicates: duplicates.clone(),
         requests: requests.clone(),
+        records_mail: Arc::new(Semaphore::new(gossip::RECORDS_MAIL_MAX)),
     });
     let fetches = Fetches::new(block_manager.clone(), jobs.clone());
-    let state = transfer_agent::State { peers: peers.clone(), fetches, services: services.clone() };
+    let state = transfer_agent::State::new(peers.clone(), fetches, services.clone());
     let transfer_agent = supervisor.spawn("transfer agent", TransferAgent, state).await?;
     let reporter = Arc::new(Reporter {
         config: live,
@@ -270,6 +271,7 @@ pub(super) async fn compose(
         records: dir.records.clone(),
         dispatcher: dispatcher.clone(),
         tables,
+        tenants: tenants.clone(),
         network,
         duplicates: duplicates.clone(),
         jobs: jobs.clone(),

@@ -32,6 +32,7 @@ fn member(n: u8) -> In {
         node: node(n),
         incarnation: Incarnation { counter: 1, nonce: 0 },
         state: MemberState::Alive,
+        peering: Default::default(),
         version: None,
         contact: Default::default(),
         engines: Vec::new(),

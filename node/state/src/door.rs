@@ -120,6 +120,13 @@ pub enum Out {
         /// What.
         frame: StateFrame,
     },
+    /// The same for a remote member, by a call. Such frames can overtake each other.
+    Call {
+        /// To whom.
+        to: NodeId,
+        /// What.
+        frame: StateFrame,
+    },
     /// For the disk.
     Disk(DiskOp),
     /// For the caller.

@@ -202,6 +202,18 @@ impl State {
     }
 }
 
+impl State {
+    /// No gossip connection leads to most remote members.
+    fn call_remote(&self, outbox: &mut [Out]) {
+        for effect in outbox {
+            *effect = match std::mem::replace(effect, Out::HandedOver) {
+                Out::Send { to, frame } if self.view.is_remote(&to) => Out::Call { to, frame },
+                other => other,
+            };
+        }
+    }
+}
+
 impl Machine for State {
     type In = In;
     type Out = Out;
@@ -210,6 +222,7 @@ impl Machine for State {
         self.expire(now, outbox);
         self.take(now, input, outbox);
         self.next_turns(now, outbox);
+        self.call_remote(outbox);
     }
 
     fn tick(&mut self, now: Time, outbox: &mut Vec<Out>) {
@@ -226,6 +239,7 @@ impl Machine for State {
             }
         }
         self.tick_sync(now, outbox);
+        self.call_remote(outbox);
     }
 
     fn deadline(&self) -> Option<Time> {

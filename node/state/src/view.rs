@@ -16,6 +16,7 @@ struct Member {
     state: MemberState,
     /// `None` until its site is known.
     home: Option<Home>,
+    is_remote: bool,
 }
 
 /// The owners of a place, who wants it most first.
@@ -99,6 +100,7 @@ impl View {
                 dead: Some(now),
                 state,
                 home: None,
+                is_remote: false,
             });
         }
     }
@@ -127,7 +129,13 @@ impl View {
         let dead = (view.state == MemberState::Dead)
             .then(|| before.and_then(|member| member.dead).unwrap_or(now));
         let home = Some(&view.contact.site).filter(|it| !it.is_empty()).map(|it| Home::of(it));
-        let member = Member { incarnation: view.incarnation, dead, state: view.state, home };
+        let member = Member {
+            incarnation: view.incarnation,
+            dead,
+            state: view.state,
+            home,
+            is_remote: view.is_remote(),
+        };
         self.others.insert(view.node, member);
         match before {
             Some(before) if (before.incarnation, before.home) == (member.incarnation, home) => {
@@ -150,6 +158,10 @@ impl View {
 
     pub(crate) fn is_member(&self, node: &NodeId) -> bool {
         self.others.contains_key(node)
+    }
+
+    pub(crate) fn is_remote(&self, node: &NodeId) -> bool {
+        self.others.get(node).is_some_and(|member| member.is_remote)
     }
 
     /// Whether it is a member and not dead.

@@ -369,10 +369,11 @@ impl Tables {
 
     /// When a member is to be called. One that is waited for is called even if it seems down, which tells why.
     fn next_call(&self, peer: &Peer) -> Option<Time> {
-        let Member { version, is_up, .. } = peer.member;
+        let Member { version, is_up, is_neighbour, .. } = peer.member;
         let is_alone = || self.peers.values().all(|it| it.calling.is_none());
         let wanted = !peer.has_all || peer.has_more || !self.catching_up.is_empty() && is_alone();
-        let callable = is_up && version >= Some(VERSION_6) || !peer.waiting.is_empty();
+        let callable =
+            is_up && is_neighbour && version >= Some(VERSION_6) || !peer.waiting.is_empty();
         (callable && peer.calling.is_none() && wanted).then_some(peer.call_at)
     }
 

@@ -2,7 +2,7 @@
 
 use crate::commands::{Command, Refusal};
 use protocol::access::{Order, Secrets};
-use protocol::event::{MemberState, MemberView};
+use protocol::event::{MemberState, MemberView, Peering};
 use protocol::id::{Incarnation, NodeId};
 use protocol::kv::{Call, Reply, Tombstone};
 use protocol::tables::{Entry, Pulled};
@@ -16,12 +16,20 @@ pub struct Member {
     pub version: Option<u16>,
     /// Neither dead nor gone.
     pub is_up: bool,
+    /// It is in the mesh or at the end of a link. Entries spread along these connections; others are called only for
+    /// [`In::Share`].
+    pub is_neighbour: bool,
 }
 
 impl From<&MemberView> for Member {
     fn from(view: &MemberView) -> Self {
         let is_up = !matches!(view.state, MemberState::Dead | MemberState::Left);
-        Self { incarnation: view.incarnation, version: view.version, is_up }
+        Self {
+            incarnation: view.incarnation,
+            version: view.version,
+            is_up,
+            is_neighbour: view.peering != Peering::None,
+        }
     }
 }
 

@@ -82,7 +82,8 @@ impl Cluster {
         let counter = self.nodes.get(at).map_or(0, |it| it.member.incarnation.counter + 1);
         let incarnation = Incarnation { counter, nonce: 0 };
         let tables = Tables::new(config(at, incarnation, version), disk.clone());
-        let member = Member { incarnation, version: Some(version), is_up: true };
+        let member =
+            Member { incarnation, version: Some(version), is_up: true, is_neighbour: true };
         self.nodes.splice(
             at..self.nodes.len().min(at + 1),
             [Node { tables, disk, member, disk_fails: false }],

@@ -4,6 +4,7 @@
 use crate::alpn::Alpn;
 use crate::dial::{self, Quic, Won};
 use crate::error::TransferError;
+use crate::host::Host;
 use crate::paths::{Route, Via};
 use crate::stream::Stream;
 use crate::tcp::KEPT_BY_CLIENT;
@@ -12,16 +13,19 @@ use crate::transfer::Inner;
 use crate::{clock, relay};
 use protocol::id::NodeId;
 use quinn::{Connection, VarInt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// Addresses of one peer that are tried.
 const ADDRESSES_MAX: usize = 8;
 /// Streams for blocks to one peer at once over TLS-TCP; the peer's credits are far below.
 const BLOCKS_STREAMS: usize = 64;
+
+/// Connections to a remote member are closed when no stream was opened for so long, and the last has ended.
+const KEPT_FOR: Duration = Duration::from_secs(60);
 
 /// The place of one QUIC connection; locked while it is being made, so that it is made once.
 type Cell = Arc<tokio::sync::Mutex<Option<Quic>>>;
@@ -31,6 +35,8 @@ type Cell = Arc<tokio::sync::Mutex<Option<Quic>>>;
 pub(crate) struct Connections {
     cells: Mutex<BTreeMap<(NodeId, Alpn), Cell>>,
     pools: Mutex<BTreeMap<(NodeId, Alpn), Arc<Pool>>>,
+    /// When each peer's connections were last wanted, within [`KEPT_FOR`].
+    used: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -39,10 +45,12 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 impl Connections {
     fn cell(&self, node: NodeId, alpn: Alpn) -> Cell {
+        lock(&self.used).insert(node, clock::now());
         Arc::clone(lock(&self.cells).entry((node, alpn)).or_default())
     }
 
     fn pool(&self, inner: &Inner, node: NodeId, alpn: Alpn) -> Arc<Pool> {
+        lock(&self.used).insert(node, clock::now());
         let limits = &inner.limits;
         let most = match alpn {
             Alpn::Blocks | Alpn::Blobs => BLOCKS_STREAMS,
@@ -63,6 +71,25 @@ impl Connections {
             }
             if let Some(pool) = lock(&self.pools).remove(&(node, alpn)) {
                 pool.cut();
+            }
+        }
+    }
+
+    pub(crate) fn is_in_use(&self, node: &NodeId) -> bool {
+        lock(&self.used).contains_key(node)
+    }
+
+    /// Drops the idle QUIC connections to remote members, which would go on showing life. quinn closes each after its
+    /// last stream. Idle TCP connections are closed by their servers.
+    pub(crate) fn release_idle(&self, host: &dyn Host, uplinks: &BTreeSet<NodeId>) {
+        let now = clock::now();
+        let idle: Vec<_> = lock(&self.used).extract_if(.., |_, at| now > *at + KEPT_FOR).collect();
+        for (node, _) in idle.into_iter().filter(|(node, _)| host.is_remote(node)) {
+            let has_uplink = uplinks.contains(&node);
+            lock(&self.cells)
+                .retain(|(to, alpn), _| *to != node || has_uplink && *alpn == Alpn::Relay);
+            if has_uplink {
+                lock(&self.used).insert(node, now);
             }
         }
     }

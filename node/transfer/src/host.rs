@@ -32,6 +32,16 @@ pub trait Host: Send + Sync + 'static {
         false
     }
 
+    /// Whether a member is outside the mesh, so that connections to it are kept only while they are used.
+    fn is_remote(&self, _node: &NodeId) -> bool {
+        false
+    }
+
+    /// The hubs to which the members of a node's site keep uplinks.
+    fn hubs(&self, _node: &NodeId) -> Vec<NodeId> {
+        Vec::new()
+    }
+
     /// A stranger asks to join. Its key is the one of its TLS session; the proofs of both sides
     /// are over `exporter`.
     fn join(

@@ -1,8 +1,7 @@
 //! Reaching members that cannot be dialled, through uplinks and pipes.
 //!
 //! [`uplink`] is the side of such a member, [`serve`] that of its relays, and this file that of whoever wants to
-//! reach it. No member announces its relays, because that news would need the path that is missing. Instead, all
-//! choose them by one rule: see `paths/relays.rs`.
+//! reach it. `paths/relays.rs` chooses the relays.
 
 pub(crate) mod pipe;
 pub(crate) mod serve;
@@ -52,7 +51,7 @@ impl Relaying {
 }
 
 fn relays_to(inner: &Inner, node: &NodeId) -> Vec<NodeId> {
-    inner.paths.relays_to(node, |relay| inner.host.is_far(relay))
+    inner.paths.relays_to(node, &inner.hello().node, &*inner.host)
 }
 
 /// Whether any relay is known that may have a member's uplink.

@@ -234,6 +234,11 @@ impl Transfer {
         self.inner.paths.admit(node, clock::now()).is_ok()
     }
 
+    /// Whether a stream to a member was opened within the last minute.
+    pub fn is_in_use(&self, node: &NodeId) -> bool {
+        self.inner.connections.is_in_use(node)
+    }
+
     /// A pipe for gossip to a member that cannot be dialled. It is neither authenticated nor encrypted end to end.
     pub async fn pipe(&self, node: NodeId) -> Result<BoxPipe, TransferError> {
         Ok(Box::new(relay::connect(&self.inner, node, Service::Gossip).await?.0))

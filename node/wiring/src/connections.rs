@@ -80,7 +80,11 @@ fn since(frame: &Direct) -> u16 {
         | Direct::Buckets(_)
         | Direct::State(_) => 5,
         Direct::Level(_) | Direct::Profile(_) | Direct::Placed(_) => 6,
-        Direct::Tenants(_) => 7,
+        Direct::Tenants(_)
+        | Direct::Sketch(_)
+        | Direct::Summaries(_)
+        | Direct::SummariesDigest(_)
+        | Direct::Heads(_) => 7,
     }
 }
 

@@ -20,8 +20,10 @@ use protocol::event::{Contact, MemberView};
 use protocol::id::{EngineId, Incarnation, NodeId};
 use protocol::op::{EngineOp, FetchOp, Grant, LeaseId, OpId, ReadId, Readable};
 use protocol::prompt::Refusal;
+use protocol::tenant::Used;
 use protocol::trust::MemberCert;
 use protocol::wire::gossip::{Direct, Published};
+use protocol::wire::state::StateFrame;
 
 /// An input of one of the joined machines.
 #[derive(Debug)]
@@ -76,6 +78,19 @@ pub enum Delivery {
         /// Where.
         contact: Contact,
     },
+    /// Dial a remote member once, and not through a relay.
+    Link {
+        /// Who.
+        node: NodeId,
+        /// Where.
+        contact: Contact,
+    },
+    /// A frame about records, for [`protocol::kv::Call::State`].
+    Call(NodeId, Box<StateFrame>),
+    /// Gateways or relays have changed.
+    Topology(Box<gossip::Topology>),
+    /// What another site has used of the quotas.
+    Tenants(String, Vec<Used>),
     /// Close the connections to a node; it may come back.
     Hangup(NodeId),
     /// Let a node in no longer.
@@ -158,10 +173,25 @@ pub fn hear(from: NodeId, frame: Direct) -> Input {
     }
 }
 
-/// Who hears that the gossip connection to a member was made (`up`) or closed.
-pub fn link(peer: NodeId, up: bool) -> (gossip::In, router::In) {
-    let gossip = if up { gossip::In::Connected(peer) } else { gossip::In::Disconnected(peer) };
-    (gossip, router::In::Link(peer, up))
+/// What has become of the gossip connection to a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Connection {
+    /// This node has dialled the member's own address.
+    Dialled,
+    /// The member has dialled, or a relay carries it.
+    Made,
+    /// The last one is gone.
+    Closed,
+}
+
+/// Who hears of that.
+pub fn link(peer: NodeId, connection: Connection) -> (gossip::In, router::In) {
+    let gossip = match connection {
+        Connection::Dialled => gossip::In::Dialled(peer),
+        Connection::Made => gossip::In::Connected(peer),
+        Connection::Closed => gossip::In::Disconnected(peer),
+    };
+    (gossip, router::In::Link(peer, connection != Connection::Closed))
 }
 
 fn to_router(input: router::In) -> Delivery {
@@ -176,6 +206,7 @@ fn from_state(effect: state::Out) -> Delivery {
     use state::Out;
     match effect {
         Out::Send { to, frame } => Delivery::Direct { to, frame: Direct::State(Box::new(frame)) },
+        Out::Call { to, frame } => Delivery::Call(to, Box::new(frame)),
         Out::Disk(op) => Delivery::Record(op),
         Out::Answer { call, answer } => Delivery::Answered { call, answer },
         Out::HandedOver => Delivery::HandedOver,
@@ -212,6 +243,12 @@ fn from_gossip(effect: gossip::Out) -> [Option<Delivery>; 3] {
         }
         Out::Disallow(node) => one(Delivery::Disallow(node)),
         Out::Dial { node, contact } => one(Delivery::Dial { node, contact }),
+        Out::Link { node, contact } => one(Delivery::Link { node, contact }),
+        Out::Sketch { author, is_whole, changes } => {
+            one(to_router(router::In::Sketch { author, is_whole, changes }))
+        }
+        Out::Topology(topology) => one(Delivery::Topology(topology)),
+        Out::Tenants { site, used } => one(Delivery::Tenants(site, used)),
         Out::Close(node) => one(Delivery::Hangup(node)),
         Out::Refused { node, reason } => one(Delivery::Incompatible { node, reason }),
         Out::Renewed(cert) => one(Delivery::Renewed(cert)),

@@ -84,6 +84,7 @@ fn whoever_owns_records_hears_of_members() {
         node: NodeId([3; 32]),
         incarnation: Incarnation::default(),
         state: protocol::event::MemberState::Dead,
+        peering: Default::default(),
         version: None,
         contact: Contact::default(),
         engines: Vec::new(),

@@ -258,6 +258,7 @@ fn a_member_is_a_target_in_its_life() {
         node: origin().node(),
         incarnation,
         state: MemberState::Alive,
+        peering: Default::default(),
         version: None,
         contact: Contact::default(),
         engines: Vec::new(),

@@ -3,6 +3,8 @@
 use crate::event::{Buckets, BucketsWanted, EventBatch, Heartbeat, Seq, Snapshot, Suspicion};
 use crate::id::{Incarnation, NodeId};
 use crate::plan::{Announcement, Profile};
+use crate::sketch;
+use crate::summary::{Head, Part};
 use crate::trust::MemberCert;
 use crate::wire::handshake::Hello;
 use crate::wire::state::StateFrame;
@@ -80,6 +82,14 @@ pub enum Direct {
     Placed(Vec<Announcement>),
     /// Not for the gossip machine: what tenants have used. Since version 7.
     Tenants(Box<crate::tenant::Report>),
+    /// For the sender's gateway: its sketch, or `None` if that has not changed. Since version 7.
+    Sketch(Option<Vec<sketch::Entry>>),
+    /// Parts of summaries, each author's in order. Since version 7.
+    Summaries(Vec<Part>),
+    /// Of the heads of the sender's summaries. Since version 7.
+    SummariesDigest(u64),
+    /// The answer to a digest that differs; `Summaries` follow. Since version 7.
+    Heads(Vec<Head>),
 }
 
 /// A message on the site's gossipsub topic.

@@ -4,10 +4,12 @@ use crate::cases::{Case, numbered, value};
 use crate::values::{
     ann, batch, bob, buckets, cert, heartbeat, hello, life, runs, snapshot, wanted,
 };
-use protocol::event::{EventRun, Holder, Seq, Suspicion};
+use protocol::event::{EventRun, Holder, MemberState, Seq, Suspicion};
 use protocol::hash::PrefixHash;
 use protocol::id::{EngineId, Target};
 use protocol::plan::{Announcement, EngineProfile, Profile, Role};
+use protocol::sketch::{self, Fingerprint, ShortId};
+use protocol::summary::{self, Changes, Head, Part};
 use protocol::time::Span;
 use protocol::wire::gossip::{Direct, Published};
 use protocol::wire::state::StateFrame;
@@ -27,6 +29,7 @@ pub(crate) fn cases() -> Vec<Case> {
             ("admitted", Published::Admitted(Box::new(cert(bob())))),
         ],
     ));
+    cases.push(value("summary-changes", changes()));
     cases.push(value("event-payload", runs()));
     let run = |at: usize| runs().swap_remove(at);
     cases.extend(numbered::<EventRun>(
@@ -45,6 +48,23 @@ pub(crate) fn cases() -> Vec<Case> {
     cases
 }
 
+fn entry() -> sketch::Entry {
+    let prefix = Fingerprint::of(PrefixHash(7), protocol::block::StorageId(3));
+    sketch::Entry { prefix, node: ShortId::of(bob()), holder: Holder::Dram }
+}
+
+fn changes() -> Changes {
+    let (cert, profile) = (cert(ann().node()), Profile::default());
+    Changes {
+        role: Some(summary::Role { is_gateway: true, hubs: vec![bob()] }),
+        members: vec![summary::Description { cert, beat: heartbeat(), profile, version: Some(7) }],
+        states: vec![(ann().node(), Some((life(), MemberState::Draining))), (bob(), None)],
+        loads: vec![(&heartbeat()).into()],
+        sketch: sketch::Changes { added: vec![entry()], removed: vec![entry()] },
+        tenants: crate::access::report().used,
+    }
+}
+
 fn direct() -> Vec<(&'static str, Direct)> {
     let (origin, incarnation) = (ann().node(), life());
     let engine = EngineId(1);
@@ -60,6 +80,7 @@ fn direct() -> Vec<(&'static str, Direct)> {
         eta: Span::millis(30),
         hashes: vec![PrefixHash(7)],
     };
+    let head = Head { author: origin, incarnation, number: 9 };
     vec![
         ("hello", Direct::Hello(Box::new(hello()))),
         ("members", Direct::Members(vec![cert(ann().node()), cert(bob())])),
@@ -81,5 +102,9 @@ fn direct() -> Vec<(&'static str, Direct)> {
         ("profile", Direct::Profile(Box::new(profile))),
         ("placed", Direct::Placed(vec![placed])),
         ("tenants", Direct::Tenants(Box::new(crate::access::report()))),
+        ("sketch", Direct::Sketch(Some(vec![entry()]))),
+        ("summaries", Direct::Summaries(vec![Part::new(&ann(), head, true, &changes())])),
+        ("summaries-digest", Direct::SummariesDigest(summary::digest(&[head]))),
+        ("heads", Direct::Heads(vec![head])),
     ]
 }

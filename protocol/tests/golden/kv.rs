@@ -74,6 +74,7 @@ pub(crate) fn cases() -> Vec<Case> {
         ("usage", Call::Usage(usage.clone(), Some((day, 20_801)))),
         ("tables", Call::Tables(exchange.clone())),
         ("bucket", Call::Bucket),
+        ("state", Call::State(Box::new(protocol::wire::state::StateFrame::Kept { op: 7 }))),
     ];
     let replies = vec![
         ("done", Reply::Done(Done { blocks: 4, refused: 1, rows: vec![row] })),

@@ -46,6 +46,7 @@ fn member(worker: u32) -> MemberView {
         node: node(worker),
         incarnation: LIFE,
         state: MemberState::Alive,
+        peering: Default::default(),
         version: None,
         contact: Contact { site: "default".into(), ..Contact::default() },
         profile: Profile { engines, ..Profile::default() },

@@ -16,8 +16,8 @@ fn tell_all(nodes: &mut [Quotas], ms: u64) {
     for from in 0..nodes.len() {
         let report = nodes[from].report(at(ms));
         for to in (0..nodes.len()).filter(|to| *to != from) {
-            let sender = (NodeId([from as u8; 32]), Incarnation::default());
-            nodes[to].hear(at(ms), sender, report.clone());
+            let sender = Teller::Node(NodeId([from as u8; 32]), Incarnation::default());
+            nodes[to].hear(at(ms), &sender, report.clone());
         }
     }
 }

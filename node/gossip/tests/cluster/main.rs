@@ -15,6 +15,7 @@ mod lives;
 mod measure;
 mod renewal;
 mod repair;
+mod sites;
 mod spread;
 mod weather;
 mod world;

@@ -42,6 +42,8 @@ pub(crate) struct Node {
     pub(crate) key: usize,
     pub(crate) asleep_until: Time,
     pub(crate) tick_at: Option<Time>,
+    /// Bytes sent to and got from other sites.
+    pub(crate) far_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -64,6 +66,10 @@ pub(crate) struct World {
     pub(crate) false_removals: u64,
     /// Donors who invent an entry in whatever their index cuts.
     pub(crate) liars: BTreeSet<usize>,
+    /// The nodes belong to so many sites in turn.
+    pub(crate) sites: usize,
+    /// Only the first so many nodes can be dialled from other sites.
+    pub(crate) public: usize,
     /// Changes the settings of nodes made from now on.
     pub(crate) tune: fn(&mut Config),
     queue: BTreeMap<(Time, u64), (usize, u64, What)>,
@@ -123,6 +129,8 @@ impl World {
             changes: Vec::new(),
             false_removals: 0,
             liars: BTreeSet::new(),
+            sites: 1,
+            public: usize::MAX,
             tune: |_| {},
             queue: BTreeMap::new(),
             serial: 0,
@@ -139,14 +147,26 @@ impl World {
 
     /// `n` nodes that know each other from the start.
     pub(crate) fn with_nodes(seed: u64, n: usize) -> Self {
-        let mut world = Self::new(seed);
+        Self::new(seed).populated(n)
+    }
+
+    pub(crate) fn populated(mut self, n: usize) -> Self {
         for _ in 0..n {
-            world.add();
+            self.add();
         }
         for a in 0..n {
-            world.introduce_all(a);
+            self.introduce_all(a);
         }
-        world
+        self
+    }
+
+    fn is_far(&self, a: usize, b: usize) -> bool {
+        a % self.sites != b % self.sites
+    }
+
+    fn contact(&self, n: usize) -> Contact {
+        let site = Some(n % self.sites).filter(|site| *site > 0).map(|site| format!("site {site}"));
+        Contact { site: site.unwrap_or(contact(n).site), ..contact(n) }
     }
 
     pub(crate) fn cluster(&self) -> ClusterId {
@@ -164,7 +184,7 @@ impl World {
             incarnation,
             self.cert(key),
             self.issuer.node(),
-            contact(n),
+            self.contact(n),
             self.rng.next_u64(),
         );
         // Ten minutes are long to simulate.
@@ -198,6 +218,7 @@ impl World {
             incarnation,
             asleep_until: Time::ZERO,
             tick_at: None,
+            far_bytes: 0,
         });
         self.arm(n);
         n
@@ -206,7 +227,7 @@ impl World {
     pub(crate) fn introduce_all(&mut self, n: usize) {
         for other in (0..self.nodes.len()).filter(|other| *other != n) {
             let cert = self.cert(self.nodes[other].key);
-            self.input(n, In::Known { cert, contact: contact(other) });
+            self.input(n, In::Known { cert, contact: self.contact(other) });
         }
     }
 
@@ -314,11 +335,12 @@ impl World {
     fn connect(&mut self, a: usize, b: usize) {
         let deaf = self.one_way.contains(&(a, b)) || self.one_way.contains(&(b, a));
         let fine = self.nodes[a].up && !self.blocked.contains(&pair(a, b)) && !deaf;
+        let fine = fine && (b < self.public || !self.is_far(a, b));
         if fine && !self.streams.contains_key(&pair(a, b)) {
             self.serial += 1;
             self.streams.insert(pair(a, b), self.serial);
             self.reach.clear();
-            self.input(a, In::Connected(self.nodes[b].id));
+            self.input(a, In::Dialled(self.nodes[b].id));
             self.input(b, In::Connected(self.nodes[a].id));
         }
     }
@@ -382,7 +404,12 @@ impl World {
                         self.changes.push((self.now, n, view.node, view.state));
                     }
                 }
-                Out::Dial { node, contact } => {
+                Out::Close(node) if self.number(n, &node).is_some_and(|to| self.is_far(n, to)) => {
+                    let with = self.number(n, &node).unwrap();
+                    let epoch = self.streams.get(&pair(n, with)).copied().unwrap_or(0);
+                    self.broken(n, with, epoch);
+                }
+                Out::Dial { node, contact } | Out::Link { node, contact } => {
                     let there = contact.cluster.first().and_then(|a| a.parse::<usize>().ok());
                     if let Some(there) = there.filter(|there| *there < self.nodes.len()) {
                         let at = self.now + Span::millis(2);
@@ -420,6 +447,9 @@ impl World {
         let Some(to) = self.number(n, to) else { return };
         let bytes = encode(frame).unwrap();
         self.account(frame, bytes.len() as u64);
+        if self.is_far(n, to) {
+            [n, to].into_iter().for_each(|end| self.nodes[end].far_bytes += bytes.len() as u64);
+        }
         self.digest = ContentDigest::of(&[self.digest.0.as_slice(), &bytes].concat());
         let Some(epoch) = self.streams.get(&pair(n, to)).copied() else {
             return;
@@ -463,6 +493,7 @@ impl World {
                 let way = self.streams.contains_key(&pair(a, b))
                     && !self.blocked.contains(&pair(a, b))
                     && !self.one_way.contains(&(a, b))
+                    && !self.is_far(a, b)
                     && self.nodes[b].up;
                 if way && reached.insert(b) {
                     edge.push(b);

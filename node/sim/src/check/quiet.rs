@@ -1,10 +1,15 @@
 //! Liveness: what still keeps the cluster from rest.
 
 use super::{accounts, index};
+use crate::host::Live;
 use crate::world::World;
 use protocol::block::Tier;
 use protocol::event::{MemberState, SetDigest};
 use protocol::id::{Incarnation, NodeId};
+use protocol::wire::handshake::VERSION_6;
+use std::collections::{BTreeMap, BTreeSet};
+
+const SKETCHES_CHECKED: usize = 20;
 
 /// Why the cluster is not at rest: the checker whose promise it is, the node, and what is the matter.
 pub(crate) type Unrest = (&'static str, usize, String);
@@ -77,11 +82,21 @@ impl World {
                 Some((*h, host.id, host.incarnation, index::truth(&host.id, store)))
             })
             .collect();
+        let by_id: BTreeMap<_, _> = truths.iter().map(|it| (it.1, it)).collect();
         for h in up {
             let live = self.hosts.get(*h)?.live.as_ref()?;
+            let mut remote = BTreeSet::new();
             for view in live.gossip.members() {
-                let of = truths.iter().find(|(_, node, _, _)| *node == view.node);
-                let Some((other, _, incarnation, _)) = of else { continue };
+                let Some((other, _, incarnation, _)) = by_id.get(&view.node) else { continue };
+                let is_older = self.version(*h).min(self.version(*other)) <= VERSION_6;
+                if view.is_remote() != (self.net.is_far(*h, *other) && !is_older) {
+                    return Some((
+                        "liveness",
+                        *h,
+                        format!("node {other} is heard as {:?}", view.peering),
+                    ));
+                }
+                remote.extend(view.is_remote().then_some(*other));
                 if view.state != MemberState::Alive || view.incarnation != *incarnation {
                     let text = format!(
                         "node {other} is seen as {:?} in incarnation {}",
@@ -93,7 +108,16 @@ impl World {
             if live.gossip.members().count() < up.len() {
                 return Some(("liveness", *h, "a member is not known".into()));
             }
-            for (other, node, incarnation, truth) in &truths {
+            if let Some(other) = self.lacks_sketch(*h, &remote) {
+                return Some((
+                    "index",
+                    *h,
+                    format!("the sketch of node {other} is not complete here"),
+                ));
+            }
+            for (other, node, incarnation, truth) in
+                truths.iter().filter(|it| !remote.contains(&it.0))
+            {
                 let known = live.router.origin(node);
                 let is_true = match known {
                     Some((life, _, digest)) => life == *incarnation && digest == *truth,
@@ -118,6 +142,15 @@ impl World {
             }
         }
         None
+    }
+
+    /// A remote node whose sketch the router of `h` lacks. The work is quadratic, so only the first nodes are checked.
+    fn lacks_sketch(&self, h: usize, remote: &BTreeSet<usize>) -> Option<usize> {
+        let live = |h: usize| self.hosts.get(h)?.live.as_ref();
+        let loads =
+            &live(h).filter(|_| h < SKETCHES_CHECKED && self.central.is_none())?.requests.loads;
+        let is_known = |other: &Live| other.gossip.sketch().iter().all(|it| loads.has_sketched(it));
+        remote.iter().copied().find(|other| !live(*other).is_none_or(is_known))
     }
 
     /// What must hold once everything is at rest.

@@ -117,6 +117,7 @@ fn only_lives_that_are_over_are_forgotten() {
         node,
         incarnation: life(1, 9),
         state,
+        peering: Default::default(),
         version: None,
         contact: Default::default(),
         engines: Vec::new(),

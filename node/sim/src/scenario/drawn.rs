@@ -21,6 +21,7 @@ impl Scenario {
         drawn.draw_places(&mut dice);
         drawn.draw_model(&mut Dice::new(seed, "model"));
         drawn.draw_purges(&mut Dice::new(seed, "purges"));
+        drawn.draw_sites(&mut Dice::new(seed, "sites"));
         if Dice::new(seed, "slow node").share(0.1) {
             drawn.faults.slow_from_s = drawn.seconds.div_ceil(2);
         }
@@ -48,6 +49,17 @@ impl Scenario {
         if self.faults.twins_per_minute == 0.0 && dice.share(0.5) {
             self.faults.purges_per_minute = 90.0 * dice.unit();
             self.faults.orders_per_minute = 400.0 * dice.unit();
+        }
+    }
+
+    fn draw_sites(&mut self, dice: &mut Dice) {
+        let (network, faults) = (&mut self.network, &self.faults);
+        // Release 833b202 knows sites, but no relays.
+        if faults.older_nodes > 0 && faults.older_wire == 6 && dice.share(0.5) {
+            network.sites = 2;
+        } else if faults.older_nodes == 0 && dice.share(0.2) {
+            network.sites = dice.between(2, 4).min(self.nodes.into()) as u32;
+            network.nat_sites = dice.below(network.sites.into()) as u32;
         }
     }
 

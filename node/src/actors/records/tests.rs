@@ -65,6 +65,7 @@ fn join(parts: &mut [Part]) {
                 node: NodeId([other; 32]),
                 incarnation: Incarnation { counter: 1, nonce: 0 },
                 state: MemberState::Alive,
+                peering: Default::default(),
                 version: None,
                 contact: Default::default(),
                 engines: Vec::new(),

@@ -15,13 +15,14 @@ use protocol::op::ReadId;
 use protocol::tables::{Pull, Pulled};
 use protocol::time::Span;
 use protocol::wire::blocks::BlocksRequest;
+use protocol::wire::gossip::Direct;
 use protocol::wire::handshake::Hello;
 use protocol::wire::join::{Credentials, JoinAnswer, JoinRefusal, JoinRequest};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use transfer::ReadBlock;
 use wiring::Input;
 
@@ -30,6 +31,7 @@ pub(crate) struct Services {
     pub(crate) admissions: Admissions,
     pub(crate) duplicates: Duplicates,
     pub(crate) requests: Arc<Requests>,
+    pub(crate) records_mail: Arc<Semaphore>,
 }
 
 /// The cluster ports are bound before the other parts exist. Until [`Self::open`], nobody is served.
@@ -71,6 +73,17 @@ impl transfer::Host for Host {
 
     fn is_far(&self, node: &NodeId) -> bool {
         self.services().is_some_and(|it| it.requests.local.members.is_far(node))
+    }
+
+    fn is_remote(&self, node: &NodeId) -> bool {
+        self.services().is_some_and(|it| it.requests.local.members.is_remote(node))
+    }
+
+    fn hubs(&self, node: &NodeId) -> Vec<NodeId> {
+        let Some(services) = self.services() else { return Vec::new() };
+        let members = &services.requests.local.members;
+        let site = members.view_of(node, |view| view.contact.site.clone()).unwrap_or_default();
+        members.topology.read().relays_of(&site).to_vec()
     }
 
     fn is_producer(&self, node: &NodeId) -> bool {
@@ -159,7 +172,7 @@ impl transfer::Host for Host {
             let Some(services) = self.services() else {
                 return Reply::Failed("it is starting".into());
             };
-            let Requests { local, orders, tables, usage, .. } = &*services.requests;
+            let Requests { local, orders, tables, usage, dispatcher, .. } = &*services.requests;
             let reply = match call {
                 Call::Order(order) => orders.to(local.members.id, order).await.map(Reply::Done),
                 Call::Purges(..) | Call::Tables(_) => Ok(tables.answer(from, call).await),
@@ -167,6 +180,11 @@ impl transfer::Host for Host {
                     Some(bucket) => Some(bucket.report().await),
                     None => None,
                 })),
+                Call::State(frame) => {
+                    let permit = services.records_mail.clone().acquire_owned().await.ok();
+                    dispatcher.send_with(wiring::hear(from, Direct::State(frame)), permit);
+                    Ok(Reply::Done(Default::default()))
+                }
                 Call::Usage(theirs, wanted) => {
                     Ok(Reply::Usage(usage.answer(&from, theirs, wanted)))
                 }

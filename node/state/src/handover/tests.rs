@@ -18,6 +18,7 @@ fn member(n: u8, state: MemberState) -> In {
         node: node(n),
         incarnation: Incarnation { counter: 1, nonce: 0 },
         state,
+        peering: Default::default(),
         version: None,
         contact: Default::default(),
         engines: Vec::new(),

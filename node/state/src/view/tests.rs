@@ -5,6 +5,7 @@ fn member(n: u8, state: MemberState, counter: u64) -> MemberView {
         node: NodeId([n; 32]),
         incarnation: Incarnation { counter, nonce: 1 },
         state,
+        peering: Default::default(),
         version: None,
         contact: Default::default(),
         engines: Vec::new(),

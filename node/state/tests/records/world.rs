@@ -144,6 +144,7 @@ impl World {
             node: node(other),
             incarnation: Incarnation { counter, nonce: 0 },
             state,
+            peering: Default::default(),
             version: None,
             contact: Default::default(),
             engines: Vec::new(),
@@ -174,7 +175,7 @@ impl World {
     fn perform(&mut self, h: usize, out: Vec<Out>) {
         for effect in out {
             match effect {
-                Out::Send { to, frame } => {
+                Out::Send { to, frame } | Out::Call { to, frame } => {
                     let Some(to) = (0..self.hosts.len()).find(|n| node(*n) == to) else { continue };
                     let bytes = encode(&frame).unwrap();
                     if self.cut.contains(&(h, to)) || self.below(100) < self.loss {

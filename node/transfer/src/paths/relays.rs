@@ -1,15 +1,20 @@
 //! Which members relay for which.
 //!
-//! Members dial each other when they meet. So if one that this node has dialled never dials back, this node is behind
+//! Members of the mesh dial each other when they meet. So if one that this node has dialled never dials back, this node is behind
 //! NAT or a firewall, and that one is not: it is a relay. Neighbours behind the same router dial back, and are none.
 //! Everyone orders relays by the XOR of their ids with that of the node behind, and so asks first where its uplinks are.
+//! For callers in other sites, every member also keeps uplinks to the hubs of its site, which gossip names.
 
 use super::{Path, Paths, Via};
+use crate::host::Host;
 use protocol::id::NodeId;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+/// Uplinks within the mesh. With two, one relay may die.
+const UPLINKS: usize = 2;
 /// Time for a member to dial back.
 const DIAL_BACK_WITHIN: Duration = Duration::from_millis(500);
 
@@ -69,31 +74,54 @@ impl Paths {
         self.with(node, |path| path.via = path.via.filter(|it| it.relay().is_none()).or(Some(via)));
     }
 
-    /// The peers that can be dialled and `fit`, in the order of relays for `node`.
-    fn relays(&self, node: &NodeId, fit: impl Fn(&Path, Instant) -> bool) -> Vec<NodeId> {
+    /// The members of the mesh that can be dialled and `fit`, in the order of relays for `node`.
+    fn relays(
+        &self,
+        node: &NodeId,
+        host: &dyn Host,
+        fit: impl Fn(&Path, Instant) -> bool,
+    ) -> Vec<NodeId> {
         let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
         let usable = paths.iter().filter(|(relay, path)| {
             *relay != node && !path.no_path && path.can_relay.is_some_and(|since| fit(path, since))
         });
         let mut relays: Vec<NodeId> = usable.map(|(relay, _)| *relay).collect();
+        drop(paths);
+        relays.retain(|relay| {
+            !host.is_remote(relay) && host.is_member(relay) && !host.addresses(relay).is_empty()
+        });
         let number = |id: &NodeId| id.0.first_chunk().map_or(0, |it| u64::from_be_bytes(*it));
         relays.sort_unstable_by_key(|relay| number(relay) ^ number(node));
         relays
     }
 
-    /// The members that this node, `own`, needs an uplink to, the best first.
-    pub(crate) fn uplinks(&self, own: &NodeId, now: Instant) -> Vec<NodeId> {
-        self.relays(own, |path, since| !path.has_dialled() && now >= since + DIAL_BACK_WITHIN)
+    /// The hubs of a node's site, without it, `own` and those that have no path.
+    fn hubs(&self, node: &NodeId, own: &NodeId, host: &dyn Host) -> Vec<NodeId> {
+        let mut hubs = host.hubs(node);
+        hubs.retain(|hub| hub != node && hub != own && !self.with(hub, |path| path.no_path));
+        hubs
+    }
+
+    /// The members that this node, `own`, needs an uplink to.
+    pub(crate) fn uplinks(&self, own: &NodeId, host: &dyn Host, now: Instant) -> BTreeSet<NodeId> {
+        let is_behind = |path: &Path, since| !path.has_dialled() && now >= since + DIAL_BACK_WITHIN;
+        let near = self.relays(own, host, is_behind);
+        let mut hubs = self.hubs(own, own, host);
+        hubs.retain(|hub| host.is_remote(hub) || near.contains(hub));
+        near.into_iter().take(UPLINKS).chain(hubs).collect()
     }
 
     /// The members that may reach `node`, the likeliest first.
-    pub(crate) fn relays_to(&self, node: &NodeId, is_far: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        let mut relays = self.relays(node, |path, _| !path.has_dialled());
-        // If it reaches this node, it reaches those around. And other sites may reach a neighbour at a public address
-        // that does not work from within.
-        let has_dialled = self.with(node, |path| path.has_dialled());
-        let others = self.relays(node, |path, _| path.has_dialled());
-        relays.extend(others.into_iter().filter(|relay| has_dialled || is_far(relay)));
+    pub(crate) fn relays_to(&self, node: &NodeId, own: &NodeId, host: &dyn Host) -> Vec<NodeId> {
+        let mut near = self.relays(node, host, |path, _| !path.has_dialled());
+        // If it reaches this node, it reaches those around.
+        if self.with(node, |path| path.has_dialled()) {
+            near.extend(self.relays(node, host, |path, _| path.has_dialled()));
+        }
+        // A hub may also reach a neighbour whose public address does not work from within.
+        let mut relays = self.hubs(node, own, host);
+        near.retain(|relay| !relays.contains(relay));
+        relays.extend(near);
         let last = self.relay(node);
         relays.sort_by_key(|relay| Some(*relay) != last);
         relays

@@ -14,19 +14,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-/// With two, one relay may die.
-const UPLINKS: usize = 2;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Keeps the uplinks that are needed, until the endpoint closes.
+/// Keeps the uplinks that are needed, and no other idle connection to a remote member, until the endpoint closes.
 pub(crate) async fn run(inner: Arc<Inner>, mut down: watch::Receiver<bool>) {
     let (mut tasks, mut uplinks) = (JoinSet::new(), BTreeMap::<NodeId, AbortHandle>::new());
     while timeout(LOOK_EVERY, down.wait_for(|down| *down)).await.is_err() {
         while tasks.try_join_next().is_some() {}
-        let mut wanted = inner.paths.uplinks(&inner.hello().node, clock::now());
-        wanted
-            .retain(|relay| inner.host.is_member(relay) && !inner.host.addresses(relay).is_empty());
-        wanted.truncate(UPLINKS);
+        let wanted = inner.paths.uplinks(&inner.hello().node, &*inner.host, clock::now());
+        inner.connections.release_idle(&*inner.host, &wanted);
         let unwanted =
             |relay: &NodeId, task: &mut AbortHandle| task.is_finished() || !wanted.contains(relay);
         uplinks.extract_if(.., unwanted).for_each(|(_, task)| task.abort());
@@ -38,7 +34,7 @@ pub(crate) async fn run(inner: Arc<Inner>, mut down: watch::Receiver<bool>) {
 
 async fn keep(inner: Arc<Inner>, relay: NodeId) -> Option<()> {
     let mut uplink = pipe::open(&inner, relay, Request::Uplink).await?;
-    tracing::info!(relay = %relay.short(), "opened an uplink to a member that has not dialled back");
+    tracing::info!(relay = %relay.short(), "opened an uplink");
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     loop {
         let call = pipe::read(&mut uplink).await?;

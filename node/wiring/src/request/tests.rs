@@ -118,6 +118,7 @@ impl Entry {
             node,
             incarnation: FIRST,
             state: MemberState::Alive,
+            peering: Default::default(),
             version: Some(VERSION),
             contact: Contact::default(),
             engines: vec![engine],
