@@ -113,6 +113,8 @@ struct Path {
     /// Such tries in a row.
     udp_probes: u32,
     no_path: bool,
+    /// The last relay whose pipe to it carried no handshake.
+    failed_relay: Option<NodeId>,
     /// Where a relay has last seen its packets come from.
     hole: Option<SocketAddr>,
     /// Since when the peer has been dialled directly, if its release can relay.

@@ -274,11 +274,14 @@ pub(crate) async fn connect_relayed(
     cut: &Cut,
 ) -> Result<(pool::Connection, NodeId), TransferError> {
     let (pipe, relay) = relay::connect(inner, node, Service::Transfer).await?;
+    let trial = inner.paths.try_relay(node, relay);
     let rule = Rule::Member { node, host: Arc::clone(&inner.host) };
     let opened = secure(&inner.identity, alpn, rule, Box::new(pipe)).await.map_err(|why| {
         TransferError::Unreachable { node, reason: format!("{}: {why}", Origin::Relay(relay)) }
     })?;
-    Ok((greet(inner, opened, cut).await?, relay))
+    let connection = greet(inner, opened, cut).await?;
+    trial.pass();
+    Ok((connection, relay))
 }
 
 async fn greet(

@@ -365,3 +365,8 @@ pub(crate) fn storing(more: &str) -> NodeOptions {
          [placement]\nassume_prefill_tokens_s = 100.0\nassume_bandwidth_mb_s = 1000.0\n{more}"
     ))
 }
+
+pub(crate) fn in_site(site: &str, mut node: NodeOptions) -> NodeOptions {
+    node.args.extend(["--site".into(), site.into()]);
+    node
+}

@@ -1,6 +1,6 @@
 //! Keys and settings of tenants for the whole cluster.
 
-use crate::kit::{Cluster, eventually, mock};
+use crate::kit::{Cluster, eventually, in_site, mock};
 use crate::prompts::words;
 use reqwest::Response;
 use serde_json::{Value, json};
@@ -22,7 +22,16 @@ fn header(response: &Response, name: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_one_node_has_served_counts_on_the_others() {
-    let cluster = Cluster::mixed(vec![mock(""); 2]).await;
+    is_counted_on_both(Cluster::mixed(vec![mock(""); 2]).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_one_site_has_served_counts_in_the_others() {
+    let nodes = ["eu", "us", "us", "eu"].map(|site| in_site(site, mock("")));
+    is_counted_on_both(Cluster::mixed(nodes.into()).await).await;
+}
+
+async fn is_counted_on_both(cluster: Cluster) {
     let [running, generating, computing] =
         ["a", "b", "c"].map(|name| add_key(&cluster, &format!("--tenant {name}")));
     cluster.report(1, "tenants set a --concurrency 1");

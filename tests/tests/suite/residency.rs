@@ -1,15 +1,13 @@
 //! Tenants that are bound to sites.
 
 use crate::command::Bench;
-use crate::kit::{Cluster, eventually, storing};
+use crate::kit::{Cluster, eventually, in_site, storing};
 use crate::prompts::text;
 use load::fleet::NodeOptions;
 use serde_json::json;
 
 fn node(site: &str, more: &str) -> NodeOptions {
-    let mut node = storing(more);
-    node.args.extend(["--site".into(), site.into()]);
-    node
+    in_site(site, storing(more))
 }
 
 /// Two nodes in `eu`, then two in `us`.
@@ -97,5 +95,30 @@ async fn a_response_whose_site_is_down_is_unavailable_and_not_absent() {
     cluster.sees(1, &dead, "dead").await;
     for request in [cluster.http.get(&url), cluster.http.delete(&url)] {
         assert_eq!(request.send().await.unwrap().status(), 503);
+    }
+}
+
+#[tokio::test]
+async fn a_site_keeps_its_responses_when_the_others_are_lost_and_names_them() {
+    let mut cluster = two_sites("").await;
+    let says = async |cluster: &Cluster, words: &str| {
+        let probe = async || cluster.command(0, "status").stdout.contains(words).then_some(());
+        eventually(words, probe).await;
+    };
+    says(&cluster, "site us: gateways").await;
+    let mut paths = Vec::new();
+    for entry in [0, 0, 0, 0] {
+        let body = json!({"model": cluster.model, "input": "Hi", "max_output_tokens": 2});
+        let response = cluster.post(entry, "/v1/responses", &body).await.1;
+        paths.push(format!("/v1/responses/{}", response["id"].as_str().unwrap()));
+        assert_eq!(cluster.get(3, paths.last().unwrap()).await, response);
+    }
+    assert_eq!([cluster.metric(2, "records").await, cluster.metric(3, "records").await], [0, 0]);
+    for node in [2, 3] {
+        cluster.fleet.node_mut(node).kill9().await.unwrap();
+    }
+    says(&cluster, "no member of site \"us\" is heard").await;
+    for path in paths {
+        cluster.get(1, &path).await;
     }
 }

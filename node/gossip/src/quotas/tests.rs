@@ -74,3 +74,18 @@ fn running_requests_count_until_they_end_or_their_node_falls_silent() {
     [94_000, 160_000, 230_000].into_iter().for_each(|ms| tell_all(&mut nodes, ms));
     assert!(nodes.iter().all(Quotas::is_empty));
 }
+
+#[test]
+fn a_site_tells_its_own_sum_and_not_what_it_has_heard_of_others() {
+    let (limits, site) = ([Some(3), None, None, None], |name: &str| Teller::Site(name.into()));
+    let (mut here, mut there) = ([Quotas::default(), Quotas::default()], Quotas::default());
+    here.iter_mut().for_each(|node| assert_eq!(admit(node, 0, limits), Ok(())));
+    tell_all(&mut here, 100);
+    for ms in [1000, 2000] {
+        there.hear(at(ms), &site("here"), here[0].of_site(at(ms)));
+        here[0].hear(at(ms), &site("there"), there.of_site(at(ms)));
+    }
+    assert_eq!(there.of_site(at(2000)), []);
+    assert_eq!(admit(&mut there, 2000, limits), Ok(()));
+    assert_eq!(admit(&mut there, 2000, limits), Err(Span::secs(58)));
+}

@@ -27,6 +27,21 @@ impl Drop for Inbound<'_> {
     }
 }
 
+/// A handshake on a pipe. Unless it passes, the relay is asked last from then on: one can join pipes and drop their bytes.
+pub(crate) struct Trial<'a>(&'a Paths, NodeId, Option<NodeId>);
+
+impl Trial<'_> {
+    pub(crate) fn pass(mut self) {
+        self.2 = None;
+    }
+}
+
+impl Drop for Trial<'_> {
+    fn drop(&mut self) {
+        self.0.with(&self.1, |path| path.failed_relay = self.2.or(path.failed_relay));
+    }
+}
+
 impl Path {
     /// A peer that has needed a hole has not shown that this node can be dialled.
     fn has_dialled(&self) -> bool {
@@ -38,6 +53,10 @@ impl Paths {
     pub(crate) fn inbound(&self, node: NodeId) -> Inbound<'_> {
         self.with(&node, |path| (path.inbound, path.inbound_over_tcp) = (path.inbound + 1, false));
         Inbound(self, node)
+    }
+
+    pub(crate) fn try_relay(&self, node: NodeId, relay: NodeId) -> Trial<'_> {
+        Trial(self, node, Some(relay))
     }
 
     /// Idle TCP connections are closed, so these are not counted.
@@ -122,8 +141,8 @@ impl Paths {
         let mut relays = self.hubs(node, own, host);
         near.retain(|relay| !relays.contains(relay));
         relays.extend(near);
-        let last = self.relay(node);
-        relays.sort_by_key(|relay| Some(*relay) != last);
+        let (last, failed) = (self.relay(node), self.with(node, |path| path.failed_relay));
+        relays.sort_by_key(|relay| (Some(*relay) == failed, Some(*relay) != last));
         relays
     }
 }

@@ -11,6 +11,7 @@ mod members;
 mod net;
 mod paths;
 mod raw;
+mod relays;
 mod serve;
 mod tls_tcp;
 mod weather;

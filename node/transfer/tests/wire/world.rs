@@ -58,11 +58,14 @@ pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
 pub(crate) struct Cluster {
     pub(crate) issuing: Keypair,
     pub(crate) members: Arc<Mutex<BTreeSet<NodeId>>>,
+    /// Of every site, the best first.
+    pub(crate) hubs: Arc<Mutex<Vec<(NodeId, SocketAddr)>>>,
 }
 
 impl Cluster {
     pub(crate) fn new(seed: u8) -> Self {
-        Self { issuing: Keypair::from_seed(&[seed; 32]), members: Arc::default() }
+        let issuing = Keypair::from_seed(&[seed; 32]);
+        Self { issuing, members: Arc::default(), hubs: Arc::default() }
     }
 
     pub(crate) fn id(&self) -> ClusterId {
@@ -235,6 +238,19 @@ impl Drop for Cancelled<'_> {
 impl Host for TestHost {
     fn is_member(&self, node: &NodeId) -> bool {
         self.cluster.members.lock().unwrap().contains(node)
+    }
+
+    fn addresses(&self, node: &NodeId) -> Vec<SocketAddr> {
+        let hubs = self.cluster.hubs.lock().unwrap();
+        hubs.iter().filter(|(hub, _)| hub == node).map(|(_, address)| *address).collect()
+    }
+
+    fn is_remote(&self, node: &NodeId) -> bool {
+        self.hubs(node).contains(node)
+    }
+
+    fn hubs(&self, _: &NodeId) -> Vec<NodeId> {
+        self.cluster.hubs.lock().unwrap().iter().map(|(hub, _)| *hub).collect()
     }
 
     fn join(

@@ -5,9 +5,9 @@ mod internet;
 use super::Node;
 use crate::kit::{eventually, http};
 use crate::prompts::text;
-use internet::{Nat, online};
+use internet::{Home, Nat, online};
 use serde_json::{Value, json};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 async fn serves(entry: &Node, target: &Node) {
     let what = format!("{} reaches {}", entry.log.display(), target.log.display());
@@ -144,5 +144,70 @@ fn a_site_serves_while_its_link_is_cut_or_the_hub_is_dead_and_comes_back() {
         serves(&edge, &edge).await;
         let hub = net.node(&public, "core", "").await;
         recover(&hub, &edge, "the hub's return").await;
+    });
+}
+
+/// With `DYNAMO_TEST_FULL=1` there are 20 sites, and the traffic is counted for a minute.
+#[test]
+fn an_idle_site_sends_and_receives_less_than_two_kilobytes_a_second() {
+    online("an_idle_site_sends_and_receives_less_than_two_kilobytes_a_second", async |net| {
+        let is_full = std::env::var_os("DYNAMO_TEST_FULL").is_some();
+        let (sites, window) = if is_full { (20, 60) } else { (4, 10) };
+        let public = [net.public_host(), net.public_host()];
+        let homes: Vec<_> = (0..sites).map(|_| net.home(Nat::KeepsPorts)).collect();
+        let hosts: Vec<_> = homes.iter().map(|home| net.home_host(home, None)).collect();
+        let mut nodes = vec![net.node(&public[0], "core", "").await];
+        nodes.push(net.node(&public[1], "lab", "").await);
+        for (number, host) in hosts.iter().enumerate() {
+            nodes.push(net.node(host, &format!("shop{number}"), "").await);
+        }
+        serves(&nodes[2], &nodes[sites + 1]).await;
+        // The first windows hold the joins and that request.
+        let (window, mut rates) = (Duration::from_secs(window), Vec::new());
+        for _ in 0..12 {
+            let (before, begun) = (homes.iter().map(Home::traffic).collect::<Vec<_>>(), Instant::now());
+            tokio::time::sleep(window).await;
+            let rate = |(home, before): (&Home, [f64; 2])| {
+                [0, 1].map(|way| (home.traffic()[way] - before[way]) / begun.elapsed().as_secs_f64())
+            };
+            rates = homes.iter().zip(before).map(rate).collect();
+            println!("bytes a second, in and out: {rates:.0?}");
+            if rates.iter().flatten().all(|rate| *rate < 2000.0) {
+                return serves(&nodes[sites + 1], &nodes[3]).await;
+            }
+        }
+        panic!("{rates:.0?}");
+    });
+}
+
+#[test]
+fn blocks_that_fill_a_slow_relayed_link_put_no_member_in_doubt() {
+    online("blocks_that_fill_a_slow_relayed_link_put_no_member_in_doubt", async |net| {
+        let (public, homes) = (net.public_host(), [Nat::Symmetric; 2].map(|it| net.home(it)));
+        homes.iter().for_each(|home| home.narrow("5mbit"));
+        let hosts = homes.each_ref().map(|home| net.home_host(home, None));
+        let hub = net.node(&public, "core", "").await;
+        let (a, b) = (net.node(&hosts[0], "shop", "").await, net.node(&hosts[1], "lab", "").await);
+        are_one_cluster(&[&hub, &a, &b]).await;
+        let before = homes[0].traffic()[0];
+        let fetching = async {
+            // The doctor fetches blocks from each peer as fast as they come.
+            while homes[0].traffic()[0] - before < 8e6 {
+                let request = http().post(format!("{}/admin/v1/doctor", a.http));
+                let answer = request.bearer_auth(a.key.trim()).json(&json!({})).send().await;
+                assert_eq!(answer.unwrap().status(), 200);
+            }
+        };
+        let watching = async {
+            loop {
+                for (at, other) in [(&a, &b), (&b, &a), (&hub, &a), (&hub, &b), (&a, &hub)] {
+                    assert_eq!(at.view(other).await["state"], "alive");
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let begun = Instant::now();
+        tokio::select! { () = fetching => {}, () = watching => {} }
+        println!("8 MB in {:.1?}", begun.elapsed());
     });
 }

@@ -147,11 +147,12 @@ impl Internet {
         host
     }
 
-    /// Runs the manual's command for a site, with `more` flags and a mock engine.
+    /// Runs the manual's command for a site, with `more` flags and a mock engine. `shop7` is another site like `shop`.
     pub(super) async fn node(&self, host: &Host, site: &str, more: &str) -> Node {
+        let like = site.trim_end_matches(char::is_numeric);
         let is_for_site =
-            |it: &&str| it.starts_with("dynamo-node ") && it.contains(&format!("--site {site}"));
-        let line = MANUAL.lines().find(is_for_site).unwrap();
+            |it: &&str| it.starts_with("dynamo-node ") && it.contains(&format!("--site {like}"));
+        let line = MANUAL.lines().find(is_for_site).unwrap().replace(like, site);
         let mut command = host.machine.command(binary());
         command.args(line.split_whitespace().skip(1).chain(more.split_whitespace()));
         command.args(["--engine", "mock", "--model", "builtin"]);
@@ -191,6 +192,20 @@ impl Home {
         self.router.sh(&format!(
             "nft 'add table fault; add chain fault passing {{ type filter hook forward priority -1; {packets} drop; }}'"
         ));
+    }
+
+    /// Limits what the router forwards, each way. Its queue holds a fifth of a second.
+    pub(super) fn narrow(&self, rate: &str) {
+        self.router.sh(&format!(
+            "for side in wan lan; do tc qdisc add dev $side root tbf rate {rate} burst 6kb latency 200ms; done"
+        ));
+    }
+
+    /// Bytes that the router has received and sent on its public side, with Ethernet headers.
+    pub(super) fn traffic(&self) -> [f64; 2] {
+        let table = std::fs::read_to_string(format!("/proc/{}/net/dev", self.router.pid())).unwrap();
+        let line = table.lines().find_map(|it| it.trim().strip_prefix("wan:")).unwrap();
+        [0, 8].map(|column| line.split_whitespace().nth(column).unwrap().parse().unwrap())
     }
 
     pub(super) fn mend(&self) {
