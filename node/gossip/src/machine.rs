@@ -308,7 +308,7 @@ impl Gossip {
             }
             In::Admitted(cert) => self.admit(now, cert, Contact::default(), true, out),
             In::Known { cert, contact } => self.admit(now, cert, contact, false, out),
-            In::Trust(trust) => self.set_trust(now, *trust, out),
+            In::Trust(trust) => self.set_trust(*trust, out),
             In::SnapshotCut { to, snapshots } => self.snapshot_cut(to, snapshots),
             In::BucketsCut { to, buckets } => {
                 if let Some(buckets) = buckets {

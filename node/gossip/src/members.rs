@@ -204,7 +204,7 @@ impl Gossip {
         true
     }
 
-    pub(crate) fn set_trust(&mut self, now: Time, trust: Trust, out: &mut Vec<Out>) {
+    pub(crate) fn set_trust(&mut self, trust: Trust, out: &mut Vec<Out>) {
         let refused = self.all_members().filter(|(node, member)| {
             !trust.allows(node) || member.version.is_some_and(|it| it < trust.version_min)
         });
@@ -213,7 +213,7 @@ impl Gossip {
         for node in refused {
             self.drop_member(&node, out);
         }
-        self.reread_summaries(now, out);
+        self.sites.reach.outdate();
     }
 
     /// Removes a member altogether.
@@ -339,8 +339,8 @@ impl Gossip {
         member.life_since = now;
         if let Some(remote) = &mut member.remote {
             *remote = Remote::new(now);
-            self.sites.reach.outdate();
         }
+        self.sites.reach.outdate();
         if member.state == MemberState::Left {
             member.state = MemberState::Suspect;
             member.suspect_since = Some(now);

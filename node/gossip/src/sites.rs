@@ -27,6 +27,7 @@ pub(crate) struct Sites {
     /// By author, this node included.
     summaries: BTreeMap<NodeId, spread::Summary>,
     digest_at: Time,
+    reread_at: Time,
 }
 
 impl Gossip {
@@ -36,7 +37,9 @@ impl Gossip {
     }
 
     pub(crate) fn sweep_sites(&mut self, now: Time, out: &mut Vec<Out>) {
-        if self.remote_members().next().is_none() {
+        if self.remote_members().next().is_none()
+            && !self.sites.summaries.values().any(|it| it.is_far)
+        {
             return self.set_topology(Topology::default(), out);
         }
         self.park_unlinked(now);

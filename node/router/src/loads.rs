@@ -161,7 +161,7 @@ impl Loads {
 
     /// Whether a gateway has told this.
     pub fn has_sketched(&self, entry: &sketch::Entry) -> bool {
-        self.sketches().holders(entry.prefix).any(|it| it == entry)
+        self.sketches().holders(entry.prefix).any(|(it, _)| it == entry)
     }
 
     /// Members that are known to speak only wire versions below this one. None of them is remote.

@@ -28,10 +28,10 @@ impl Sketches {
         self.0.extend(changes.added.into_iter().map(|entry| (entry, author)));
     }
 
-    pub(crate) fn holders(&self, prefix: Fingerprint) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn holders(&self, prefix: Fingerprint) -> impl Iterator<Item = &(Entry, ShortId)> {
         let least = Entry { prefix, node: ShortId::default(), holder: Holder::Engine(EngineId(0)) };
-        let entries = self.0.range((least, ShortId::default())..).map(|(entry, _)| entry);
-        entries.take_while(move |entry| entry.prefix == prefix)
+        let entries = self.0.range((least, ShortId::default())..);
+        entries.take_while(move |(entry, _)| entry.prefix == prefix)
     }
 
     /// What remote members have of a prompt whose 16-token granules are named `prefix`, in each of the `forms`.
@@ -54,14 +54,15 @@ impl Sketches {
             let entries = ends.filter(|tokens| has_length(*tokens, step)).flat_map(|tokens| {
                 let name = prefix.get(tokens as usize / GRANULE - 1);
                 let holders = name.map(|name| self.holders(Fingerprint::of(*name, storage)));
-                holders.into_iter().flatten().map(move |entry| (entry, tokens))
+                holders.into_iter().flatten().map(move |told| (told, tokens))
             });
             let mut seen = BTreeSet::new();
-            let longest = entries.filter(|(entry, _)| seen.insert((entry.node, entry.holder)));
-            let found = longest.filter_map(|(entry, tokens)| {
-                Some(Held { lane: lane(entry, storage, nodes)?, tokens, usable: tokens })
+            let longest = entries.filter_map(|(told, tokens)| {
+                let lane =
+                    lane(told, storage, nodes).filter(|it| seen.insert((it.node, it.holder)))?;
+                Some(Held { lane, tokens, usable: tokens })
             });
-            held.extend(found.take(HOLDERS_MAX));
+            held.extend(longest.take(HOLDERS_MAX));
         }
         held
     }
@@ -69,8 +70,12 @@ impl Sketches {
 
 /// A sketch does not tell where checkpoints are. A conversation's next turn finds one at its holder, but a fetch has to
 /// end exactly at one. So such blocks count as the engine's, which lends none.
-fn lane(entry: &Entry, storage: StorageId, nodes: &Nodes) -> Option<Lane> {
-    let view = nodes.range(entry.node.ids()).map(|(_, it)| &it.view).find(|it| it.is_remote())?;
+fn lane((entry, author): &(Entry, ShortId), storage: StorageId, nodes: &Nodes) -> Option<Lane> {
+    let find =
+        |id: ShortId| nodes.range(id.ids()).map(|(_, it)| &it.view).find(|it| it.is_remote());
+    // A gateway speaks only for its own site.
+    let site = &find(*author)?.contact.site;
+    let view = find(entry.node).filter(|it| it.contact.site == *site)?;
     let holder = match storage.has_checkpoints() {
         true => Holder::Engine(view.engines.iter().find(|it| it.storage == storage)?.engine),
         false => entry.holder,

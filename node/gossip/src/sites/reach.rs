@@ -4,6 +4,7 @@ use super::remote::precedence;
 use super::spread::Summary;
 use crate::door::Out;
 use crate::machine::Gossip;
+use crate::members::Word;
 use protocol::event::MemberState;
 use protocol::id::{Incarnation, NodeId};
 use protocol::time::Time;
@@ -100,8 +101,12 @@ impl Gossip {
             }
         }
         expired.into_iter().for_each(|author| self.drop_summary(author, out));
+        let is_unsettled = self.reread_descriptions(now, out) | self.find_restored(now, &findings);
         self.set_topology(self.topology(&findings), out);
         self.judge_remote(now, &findings, out);
+        if is_unsettled {
+            self.sites.reach.until = self.sites.reach.until.min(now + self.link_interval());
+        }
     }
 
     pub(super) fn set_topology(&mut self, topology: Topology, out: &mut Vec<Out>) {
@@ -120,14 +125,37 @@ impl Gossip {
         })
     }
 
-    fn counting(&self) -> impl Iterator<Item = (&NodeId, &Summary)> {
+    pub(super) fn counting(&self) -> impl Iterator<Item = (&NodeId, &Summary)> {
         self.sites.summaries.iter().filter(|(_, it)| it.unreached.is_none())
+    }
+
+    /// Finds the dead members of which an earlier run is said to live, after a restore or a twin. False if no earlier
+    /// run lives.
+    fn find_restored(&mut self, now: Time, findings: &Findings) -> bool {
+        let (restored, mut is_any) = (&mut self.sites.reach.restored, false);
+        restored.clear();
+        for ((node, run), _) in findings.iter().filter(|(_, state)| state.is_live()) {
+            let member = self.members.get_mut(node).or_else(|| self.parked.get_mut(node));
+            let Some(member) = member.filter(|it| *run < it.incarnation) else { continue };
+            let is_over = |since| now.since(since) >= self.config.dead_after;
+            let is_dead = member
+                .remote
+                .as_ref()
+                .map_or(member.state == MemberState::Dead, |it| it.missed.is_some_and(is_over));
+            is_any = true;
+            match member.beat {
+                _ if !is_dead => {}
+                Some(_) => restored.push(*node),
+                // Nothing signed can be shown to the earlier run, so the later one gives way.
+                None => member.word = Word::Told,
+            }
+        }
+        is_any
     }
 
     fn judge_remote(&mut self, now: Time, findings: &Findings, out: &mut Vec<Out>) {
         let listed: BTreeSet<NodeId> = self.listings().map(|(_, node, _)| node).collect();
         let (reach, config, mut is_alone) = (&mut self.sites.reach, &self.config, true);
-        reach.restored.clear();
         for (node, member) in self.parked.iter_mut().chain(&mut self.members) {
             let Some(remote) = &mut member.remote else { continue };
             let found = findings.get(&(*node, member.incarnation)).copied();
@@ -148,11 +176,6 @@ impl Gossip {
                 }
                 (None, _) => MemberState::Suspect,
             };
-            let mut earlier =
-                findings.range((*node, Incarnation::default())..(*node, member.incarnation));
-            if earlier.any(|(_, it)| it.is_live()) && is_missed_for(config.dead_after) {
-                reach.restored.push(*node);
-            }
             let is_forgotten = is_missed_for(config.forget_after);
             if std::mem::replace(&mut remote.state, state) != state {
                 out.push(Out::Member(Box::new(member.view())));

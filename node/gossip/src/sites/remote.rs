@@ -5,10 +5,12 @@ use crate::machine::Gossip;
 use crate::members::{LIST_MAX, Member, Word, heartbeat_fits};
 use crate::replica::Replica;
 use protocol::event::{MemberState, MemberView, Peering};
-use protocol::id::NodeId;
-use protocol::summary::{Description, Load};
+use protocol::id::{Incarnation, NodeId};
+use protocol::summary::{Changes, Description, Load};
 use protocol::time::Time;
+use protocol::wire::decode;
 use protocol::wire::handshake::VERSION_6;
+use std::collections::BTreeSet;
 
 /// What summaries say of a member.
 #[derive(Debug)]
@@ -30,6 +32,12 @@ pub(super) fn precedence(state: MemberState) -> u8 {
         MemberState::Suspect => 3,
         MemberState::Dead => 4,
     }
+}
+
+/// Whether a description of this run is of use. It may be old, so it ends no run of which the member has told itself.
+fn takes(member: &Member, run: Incarnation) -> bool {
+    let is_meshed = member.remote.is_none() && member.is_ready();
+    !is_meshed && (run >= member.incarnation || member.word == Word::Told)
 }
 
 impl Remote {
@@ -133,47 +141,43 @@ impl Gossip {
         }
     }
 
-    /// Takes a description from a summary. False if its certificate is refused.
+    /// Takes a description from a summary.
     pub(super) fn learn_description(
         &mut self,
         now: Time,
         author: &NodeId,
         Description { cert, beat, profile, version }: Description,
         out: &mut Vec<Out>,
-    ) -> bool {
+    ) {
         let node = cert.node;
         if beat.node != node || !heartbeat_fits(&beat) || !profile.fits() {
             self.counters.improper += 1;
-            return true;
+            return;
         }
         if node == self.node {
             if beat.incarnation > self.own.incarnation() && beat.is_genuine() {
                 self.echo(now, beat.incarnation, Some(&beat), out);
                 self.look_for_twin(&beat.contact.site, out);
             }
-            return true;
+            return;
         }
         self.learn_cert(now, cert, Default::default(), out);
-        let Some(member) = self.member(&node) else { return false };
+        let Some(member) = self.member(&node).filter(|it| takes(it, beat.incarnation)) else {
+            return;
+        };
         let held = member.beat.as_ref().map(|it| (it.incarnation, it.beat));
-        let is_meshed = member.remote.is_none() && member.is_ready();
-        if is_meshed || beat.incarnation < member.incarnation && member.word == Word::Signed {
-            return true;
-        }
-        if held < Some((beat.incarnation, beat.beat)) {
+        if held.is_none_or(|(run, number)| run != beat.incarnation || number < beat.beat) {
             if !beat.is_genuine() {
                 self.counters.forged += 1;
-                return true;
+                return;
             }
-            if !self.settle_life(now, &node, beat.incarnation, Word::Signed, out) {
-                return true;
-            }
-            let Some(member) = self.member_mut(&node) else { return true };
+            self.settle_life(now, &node, beat.incarnation, Word::Signed, out);
+            let Some(member) = self.member_mut(&node) else { return };
             (member.contact, member.beat) = (beat.contact.clone(), Some(Box::new(beat)));
         }
         let is_neighbour = self.site_of(author) == self.site_of(&node);
         let version = version.map(|it| it.min(self.config.version));
-        let Some(member) = self.member_mut(&node) else { return true };
+        let Some(member) = self.member_mut(&node) else { return };
         member.version = member.version.or(version);
         // An author that has had no greeting has no profile either.
         if is_neighbour && version.is_some() {
@@ -181,7 +185,36 @@ impl Gossip {
         }
         self.classify(now, &node);
         self.tell_view(&node, out);
-        true
+    }
+
+    /// Reads the descriptions again that were refused or displaced, because they are told only once. One can overtake
+    /// the table that lists its member, and a twin's greeting replaces it. False if none is missing.
+    pub(super) fn reread_descriptions(&mut self, now: Time, out: &mut Vec<Out>) -> bool {
+        let is_missing = |node: &NodeId, run: Incarnation| match self.member(node) {
+            None => *node != self.node && self.config.trust.allows(node),
+            Some(it) => takes(it, run) && it.beat.as_ref().is_none_or(|it| it.incarnation != run),
+        };
+        let (mut found, mut lacks_any) = (Vec::new(), false);
+        for (author, summary) in self.counting().filter(|(author, _)| **author != self.node) {
+            let living = summary.states.iter().filter(|(_, (_, state))| state.is_live());
+            let mut missing: BTreeSet<_> =
+                living.filter(|(node, (run, _))| is_missing(node, *run)).map(|it| it.0).collect();
+            lacks_any |= !missing.is_empty();
+            if !missing.is_empty() && now >= self.sites.reread_at {
+                let told =
+                    summary.parts.iter().rev().filter_map(|it| decode::<Changes>(&it.body).ok());
+                let newest =
+                    told.flat_map(|it| it.members).filter(|it| missing.remove(&it.cert.node));
+                found.extend(newest.map(|it| (*author, it)));
+            }
+        }
+        if lacks_any && now >= self.sites.reread_at {
+            self.sites.reread_at = now + self.link_interval();
+        }
+        for (author, description) in found {
+            self.learn_description(now, &author, description, out);
+        }
+        lacks_any
     }
 
     /// Takes a load from a summary. An author speaks only for its own site.

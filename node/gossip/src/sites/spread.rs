@@ -30,8 +30,8 @@ pub(super) struct Summary {
     pub(super) states: BTreeMap<NodeId, (Incarnation, MemberState)>,
     /// Since when no chain of connections leads to the author.
     pub(super) unreached: Option<Time>,
-    /// It describes a member whose certificate the tables did not allow.
-    has_strangers: bool,
+    /// Its author says that it is in another site.
+    pub(super) is_far: bool,
 }
 
 pub(super) fn weight(part: &Part) -> usize {
@@ -40,8 +40,8 @@ pub(super) fn weight(part: &Part) -> usize {
 
 impl Summary {
     fn new(head: Head) -> Self {
-        let (parts, bytes, role, states, unreached, has_strangers) = Default::default();
-        Self { head, parts, bytes, role, states, unreached, has_strangers }
+        let (parts, bytes, role, states, unreached, is_far) = Default::default();
+        Self { head, parts, bytes, role, states, unreached, is_far }
     }
 
     pub(super) fn hears(&self, node: &NodeId) -> bool {
@@ -104,11 +104,13 @@ impl Gossip {
         self.pass_on(from, &news, out);
     }
 
-    pub(super) fn keep_part(&mut self, part: Part, Changes { role, states, .. }: &Changes) {
-        let head = part.head;
+    pub(super) fn keep_part(&mut self, part: Part, changes: &Changes) {
+        let (head, Changes { role, states, members, .. }) = (part.head, changes);
         let summary = self.sites.summaries.entry(head.author).or_insert_with(|| Summary::new(head));
         if part.is_whole {
-            *summary = Summary::new(head);
+            let own = members.iter().find(|it| it.cert.node == head.author);
+            let is_far = own.is_some_and(|it| it.beat.contact.site != self.config.contact.site);
+            *summary = Summary { is_far, ..Summary::new(head) };
         }
         if let Some(role) = role.as_ref().filter(|it| it.hubs.len() <= HUBS) {
             summary.role = role.clone();
@@ -126,43 +128,26 @@ impl Gossip {
     }
 
     fn learn_changes(&mut self, now: Time, part: &Part, changes: Changes, out: &mut Vec<Out>) {
-        let (author, Changes { members, loads, mut sketch, .. }) = (part.head.author, changes);
+        let (author, Changes { members, mut loads, mut sketch, .. }) = (part.head.author, changes);
         for description in members {
-            if !self.learn_description(now, &author, description, out) {
-                self.sites.summaries.entry(author).and_modify(|it| it.has_strangers = true);
-            }
+            self.learn_description(now, &author, description, out);
         }
-        if !self.is_remote(&author) {
-            return;
+        if !self.sites.summaries.get(&author).is_some_and(|it| it.is_far) {
+            (loads, sketch) = Default::default();
         }
         for load in loads {
             self.learn_load(&author, load, out);
         }
-        let site = self.site_of(&author);
-        sketch.added.retain(|it| {
-            let mut named =
-                self.parked.range(it.node.ids()).chain(self.members.range(it.node.ids()));
-            named.any(|(_, member)| Some(member.contact.site.as_str()) == site)
-        });
         if part.is_whole || sketch != sketch::Changes::default() {
             out.push(Out::Sketch { author, is_whole: part.is_whole, changes: sketch });
-        }
-    }
-
-    /// After a change of trust: a summary can overtake the table that lists a new member.
-    pub(crate) fn reread_summaries(&mut self, now: Time, out: &mut Vec<Out>) {
-        let all = self.sites.summaries.values_mut();
-        let due = all.filter_map(|it| std::mem::take(&mut it.has_strangers).then_some(&it.parts));
-        for part in due.flatten().cloned().collect::<Vec<_>>() {
-            self.learn_changes(now, &part, part.open().unwrap_or_default(), out);
         }
     }
 
     pub(crate) fn drop_summary(&mut self, author: NodeId, out: &mut Vec<Out>) {
         if self.sites.summaries.remove(&author).is_some() {
             out.push(Out::Sketch { author, is_whole: true, changes: Default::default() });
-            self.sites.reach.outdate();
         }
+        self.sites.reach.outdate();
     }
 
     /// The connected members that know summaries.

@@ -46,6 +46,8 @@ fn a_remote_holder_is_credited_with_its_longest_prefix_until_its_gateway_tells_o
     let tell = |world: &mut World, author, is_whole, changes| {
         world.handle(In::Sketch { author: node(author), is_whole, changes });
     };
+    tell(&mut world, 4, false, holds(99, &prompt, 4608));
+    assert_eq!(cached(&world), None, "a gateway of another site is not believed");
     tell(&mut world, 3, false, holds(99, &prompt, 1024));
     tell(&mut world, 7, false, holds(99, &prompt, 4608));
     assert_eq!(cached(&world), Some(4608));

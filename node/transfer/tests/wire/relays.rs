@@ -84,7 +84,9 @@ async fn is_got_around(faults: Faults) {
     let served = async {
         loop {
             caller.transfer.readmit(&hidden.id);
-            if let Ok(mut answers) = caller.transfer.serve(hidden.id, &[nowhere], request("m", 1)).await {
+            if let Ok(mut answers) =
+                caller.transfer.serve(hidden.id, &[nowhere], request("m", 1)).await
+            {
                 return answers.recv().await;
             }
         }

@@ -165,10 +165,12 @@ fn an_idle_site_sends_and_receives_less_than_two_kilobytes_a_second() {
         // The first windows hold the joins and that request.
         let (window, mut rates) = (Duration::from_secs(window), Vec::new());
         for _ in 0..12 {
-            let (before, begun) = (homes.iter().map(Home::traffic).collect::<Vec<_>>(), Instant::now());
+            let (before, begun) =
+                (homes.iter().map(Home::traffic).collect::<Vec<_>>(), Instant::now());
             tokio::time::sleep(window).await;
             let rate = |(home, before): (&Home, [f64; 2])| {
-                [0, 1].map(|way| (home.traffic()[way] - before[way]) / begun.elapsed().as_secs_f64())
+                [0, 1]
+                    .map(|way| (home.traffic()[way] - before[way]) / begun.elapsed().as_secs_f64())
             };
             rates = homes.iter().zip(before).map(rate).collect();
             println!("bytes a second, in and out: {rates:.0?}");

@@ -203,7 +203,8 @@ impl Home {
 
     /// Bytes that the router has received and sent on its public side, with Ethernet headers.
     pub(super) fn traffic(&self) -> [f64; 2] {
-        let table = std::fs::read_to_string(format!("/proc/{}/net/dev", self.router.pid())).unwrap();
+        let table =
+            std::fs::read_to_string(format!("/proc/{}/net/dev", self.router.pid())).unwrap();
         let line = table.lines().find_map(|it| it.trim().strip_prefix("wan:")).unwrap();
         [0, 8].map(|column| line.split_whitespace().nth(column).unwrap().parse().unwrap())
     }
