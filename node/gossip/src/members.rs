@@ -321,7 +321,9 @@ impl Gossip {
             member.word = member.word.max(word);
             return true;
         }
-        let silent = now.since(member.life_since) >= self.config.suspect_after;
+        // No heartbeats come on a link.
+        let silent =
+            member.remote.is_none() && now.since(member.life_since) >= self.config.suspect_after;
         let equal = incarnation.counter == member.incarnation.counter;
         member.twins =
             incarnation.counter <= member.incarnation.counter && member.word >= Word::Said;

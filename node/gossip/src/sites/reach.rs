@@ -4,7 +4,7 @@ use super::remote::precedence;
 use super::spread::Summary;
 use crate::door::Out;
 use crate::machine::Gossip;
-use crate::members::Word;
+use crate::members::begin_life;
 use protocol::event::MemberState;
 use protocol::id::{Incarnation, NodeId};
 use protocol::time::Time;
@@ -101,7 +101,8 @@ impl Gossip {
             }
         }
         expired.into_iter().for_each(|author| self.drop_summary(author, out));
-        let is_unsettled = self.reread_descriptions(now, out) | self.find_restored(now, &findings);
+        let is_unsettled =
+            self.reread_descriptions(now, out) | self.find_restored(now, &findings, out);
         self.set_topology(self.topology(&findings), out);
         self.judge_remote(now, &findings, out);
         if is_unsettled {
@@ -131,7 +132,7 @@ impl Gossip {
 
     /// Finds the dead members of which an earlier run is said to live, after a restore or a twin. False if no earlier
     /// run lives.
-    fn find_restored(&mut self, now: Time, findings: &Findings) -> bool {
+    fn find_restored(&mut self, now: Time, findings: &Findings, out: &mut Vec<Out>) -> bool {
         let (restored, mut is_any) = (&mut self.sites.reach.restored, false);
         restored.clear();
         for ((node, run), _) in findings.iter().filter(|(_, state)| state.is_live()) {
@@ -147,7 +148,7 @@ impl Gossip {
                 _ if !is_dead => {}
                 Some(_) => restored.push(*node),
                 // Nothing signed can be shown to the earlier run, so the later one gives way.
-                None => member.word = Word::Told,
+                None => begin_life(member, Incarnation::default(), self.config.keep_others, out),
             }
         }
         is_any

@@ -34,10 +34,10 @@ pub(super) fn precedence(state: MemberState) -> u8 {
     }
 }
 
-/// Whether a description of this run is of use. It may be old, so it ends no run of which the member has told itself.
+/// Whether a description of this run is of use. It may be old, so it never replaces a later run.
 fn takes(member: &Member, run: Incarnation) -> bool {
     let is_meshed = member.remote.is_none() && member.is_ready();
-    !is_meshed && (run >= member.incarnation || member.word == Word::Told)
+    !is_meshed && run >= member.incarnation
 }
 
 impl Remote {
