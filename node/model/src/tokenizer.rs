@@ -23,9 +23,10 @@ use bytes::ByteTable;
 use fewest::Fewest;
 use pieces::Pieces;
 use protocol::hash::Token;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// A model's tokenizer; cheap to clone, usable from any thread.
 #[derive(Clone)]
@@ -55,9 +56,28 @@ impl fmt::Debug for Tokenizer {
 impl Tokenizer {
     /// From the content of a `tokenizer.json`; `path` is for messages.
     pub(crate) fn from_json(path: &Path, json: &[u8]) -> Result<Self, ModelError> {
-        let upstream = tokenizers::Tokenizer::from_bytes(json)
-            .map_err(|e| ModelError::tokenizer(path, format!("{e}; download it again")))?;
-        Self::from_library(path, upstream)
+        Self::shared(*blake3::hash(json).as_bytes(), || {
+            let upstream = tokenizers::Tokenizer::from_bytes(json)
+                .map_err(|e| ModelError::tokenizer(path, format!("{e}; download it again")))?;
+            Self::from_library(path, upstream)
+        })
+    }
+
+    /// The tokenizer of this source if one is in use, or else a new one. The library keeps a cache of words in each
+    /// thread for each instance and never frees it, so a new instance for each replaced engine would leak.
+    fn shared(
+        source: [u8; 32],
+        make: impl FnOnce() -> Result<Self, ModelError>,
+    ) -> Result<Self, ModelError> {
+        static IN_USE: Mutex<BTreeMap<[u8; 32], Weak<Inner>>> = Mutex::new(BTreeMap::new());
+        let in_use = || IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(inner) = in_use().get(&source).and_then(Weak::upgrade) {
+            return Ok(Self { inner });
+        }
+        let (made, mut in_use) = (make()?, in_use());
+        in_use.retain(|_, it| it.strong_count() > 0);
+        let first = in_use.entry(source).or_insert_with(|| Arc::downgrade(&made.inner));
+        Ok(first.upgrade().map_or(made, |inner| Self { inner }))
     }
 
     /// The content of a `tokenizer.json` that makes the same tokenizer.

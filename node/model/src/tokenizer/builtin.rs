@@ -11,6 +11,7 @@ use tokenizers::pre_tokenizers::byte_level::ByteLevel;
 impl Tokenizer {
     /// Byte `b` is token `b`; control tokens follow from 256 on. `path` is for messages.
     pub(crate) fn byte_level(path: &Path, specials: &[&str]) -> Result<Self, ModelError> {
+        let source = *blake3::hash(specials.join("\n").as_bytes()).as_bytes();
         let mut vocab: Vocab =
             bytes::alphabet().map(|(letter, byte)| (letter.to_string(), byte.into())).collect();
         for special in specials {
@@ -24,6 +25,6 @@ impl Tokenizer {
         let specials = specials.iter().map(|text| AddedToken::from(*text, true));
         let added = library.add_special_tokens(specials.collect::<Vec<_>>());
         added.map_err(|e| ModelError::tokenizer(path, e))?;
-        Self::from_library(path, library)
+        Self::shared(source, || Self::from_library(path, library))
     }
 }

@@ -47,7 +47,7 @@ pub(crate) fn from_gguf(
         library.with_post_processor(Some(processor));
     }
     library.add_tokens(meta.added(&tokens)?).map_err(|e| ModelError::tokenizer(path, e))?;
-    Tokenizer::from_library(path, library)
+    Tokenizer::shared(digest_gguf(header), || Tokenizer::from_library(path, library))
 }
 
 /// Byte-level BPE, and whether its texts begin with a BOS token unless the file says otherwise.

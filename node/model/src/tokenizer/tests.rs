@@ -404,3 +404,17 @@ proptest! {
         prop_assert_eq!(TINY.source(&TINY.encode(&text, false)), text);
     }
 }
+
+#[test]
+fn one_that_is_loaded_again_while_in_use_is_the_same_and_goes_with_its_last_user() {
+    use std::sync::Arc;
+    let load = |special| Tokenizer::byte_level(Path::new("m"), &[special]).unwrap().inner;
+    let (first, other) = (load("<first>"), load("<other>"));
+    assert!(Arc::ptr_eq(&first, &load("<first>")) && !Arc::ptr_eq(&first, &other));
+    assert_eq!(Arc::strong_count(&first), 1);
+    let again = Tokenizer::from_json(Path::new("m"), &TINY.to_json()).unwrap();
+    assert!(Arc::ptr_eq(
+        &again.inner,
+        &Tokenizer::from_json(Path::new("n"), &TINY.to_json()).unwrap().inner
+    ));
+}
