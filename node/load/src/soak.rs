@@ -26,6 +26,8 @@ const NODES: u32 = 5;
 const ENTRIES: usize = 2;
 /// Connections that the clients keep to a node. Without a limit, its open files would follow the last burst.
 const IDLE_CONNECTIONS: usize = 8;
+/// Counts of open files in the last quarter of a period. The least is taken, because each running call holds a socket.
+const FILE_COUNTS: u32 = 16;
 /// Longest call, and longest wait for the cluster to notice a kill or a start.
 const WITHIN: Duration = Duration::from_secs(60);
 /// Longest wait for usage: a node counts a cancelled request only when it notices the closed connection.
@@ -164,14 +166,19 @@ async fn operate(
         }
         agents.set_quotas(round).await?;
 
-        tokio::time::sleep_until(started + options.period * round).await;
+        let sum = |of: fn(&Node) -> Option<u64>| of_entries(fleet, of).map(|it| it.iter().sum());
+        let mut open_files = u64::MAX;
+        for left in (0..FILE_COUNTS).rev() {
+            let at = started + options.period * round - options.period * left / (4 * FILE_COUNTS);
+            tokio::time::sleep_until(at).await;
+            open_files = open_files.min(sum(|node| count(node, "fd"))?);
+        }
         let now = (agents.ledger().requests, cpu_times(fleet)?);
         let cpu: Duration = now.1.iter().zip(&before.1).map(|(now, then)| now.since(then)).sum();
-        let sum = |of: fn(&Node) -> Option<u64>| of_entries(fleet, of).map(|it| it.iter().sum());
         let sample = Sample {
             requests: now.0,
             rss_bytes: sum(Node::rss_bytes)?,
-            open_files: sum(|node| count(node, "fd"))?,
+            open_files,
             threads: sum(|node| count(node, "task"))?,
             cpu_per_request: cpu.div_f64((now.0 - before.0).max(1) as f64),
         };
