@@ -15,6 +15,10 @@ const SMOOTHING: f64 = 0.3;
 /// Smaller fetches say more about latency than about bandwidth.
 const SAMPLE_MIN_BYTES: u64 = 64 << 10;
 
+/// Replaces [`Limits::udp_probe`] on a relayed path. The first try often fails because both sides dial at once, or one
+/// does not know the other yet.
+const RELAYED_PROBE: Duration = Duration::from_secs(1);
+
 /// How a peer is reached.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Via {
@@ -196,7 +200,9 @@ impl Paths {
             Some(at) if at > now => Route::Tls,
             Some(_) => {
                 path.udp_probes = path.udp_probes.saturating_add(1);
-                let pause = doubled(self.probe, path.udp_probes, self.probe_max);
+                let is_relayed = matches!(path.via, Some(Via::Relay(_)));
+                let first = if is_relayed { RELAYED_PROBE } else { self.probe };
+                let pause = doubled(first, path.udp_probes, self.probe_max);
                 path.udp_probe_at = Some(now + pause);
                 Route::TlsAndProbe
             }
