@@ -145,6 +145,11 @@ impl DataDir {
     /// Saves the site, and warns if it has changed: a forgotten `--site` would move the node without a word.
     pub(crate) fn note_site(&self) -> Result<(), CliError> {
         let site = &self.config.node.site;
+        if protocol::site::check_sites(std::slice::from_ref(site)).is_err() {
+            tracing::warn!(
+                "no tenant can be bound to the site {site:?}; choose a name without commas and other than `none`"
+            );
+        }
         match get::<String>(&self.records, "cluster", b"site")? {
             Some(before) if before == *site => return Ok(()),
             Some(before) => tracing::warn!(

@@ -200,10 +200,10 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
         cluster: members.membership().cluster().to_string(),
         id: members.id.to_string(),
         alone: reach.alone,
-        warnings: reach
-            .warnings
+        warnings: members
+            .site_warnings()
             .into_iter()
-            .chain(members.site_warnings())
+            .chain(reach.warnings)
             .chain(all.values().flat_map(|engine| engine.warnings(pools)))
             .chain(
                 all.values().filter_map(|it| Some(it.instance.as_ref()?.queue.warning()?.into())),

@@ -32,7 +32,7 @@ fn sites(status: &Status) -> impl Iterator<Item = String> {
         |ids: &[String]| ids.iter().map(|id| format!("{id:.8}")).collect::<Vec<_>>().join(", ");
     sites.into_iter().map(move |((site, hubs), gateways)| {
         let hubs = if hubs.is_empty() { "none".into() } else { list(hubs) };
-        format!("site {site}: gateways {}; hubs {hubs}", list(&gateways))
+        format!("site {}: gateways {}; hubs {hubs}", site.escape_debug(), list(&gateways))
     })
 }
 
@@ -75,7 +75,7 @@ fn overview(status: &Status) -> Vec<String> {
             node.blocks.nvme.to_string(),
             cell(node.wire),
             cell(node.address.as_ref()),
-            cell(Some(&node.site).filter(|it| !it.is_empty())),
+            cell(Some(&node.site).filter(|it| !it.is_empty()).map(|it| it.escape_debug())),
             if engines.is_empty() { "none".to_owned() } else { engines.join(", ") },
         ]
     };

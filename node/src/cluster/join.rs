@@ -10,6 +10,7 @@ use common::address::{self, Address, CLUSTER_PORT, HTTP_PORT};
 use common::files::{read_text, unquote};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
+use protocol::event::Contact;
 use protocol::sign::Keypair;
 use protocol::site::SITE_NODES_MAX;
 use protocol::trust::JoinToken;
@@ -126,9 +127,8 @@ async fn join_when_ready(
 }
 
 /// A request to join names no site, so the joiner counts.
-fn check_room(dir: &DataDir, admission: &Admission) -> Result<(), CliError> {
-    let site = &dir.config.node.site;
-    if admission.members.iter().filter(|(_, it)| it.site == *site).count() < SITE_NODES_MAX {
+fn check_room<'a>(site: &str, members: impl Iterator<Item = &'a Contact>) -> Result<(), CliError> {
+    if members.filter(|it| it.site == site).count() < SITE_NODES_MAX {
         return Ok(());
     }
     Err(CliError::new(
@@ -157,7 +157,7 @@ pub(crate) async fn admission(
     for address in addresses {
         match join_when_ready(*address, token, &dir.keypair).await {
             Ok(admission) => {
-                check_room(dir, &admission)?;
+                check_room(&dir.config.node.site, admission.members.iter().map(|(_, it)| it))?;
                 let membership = Membership::admitted(token.fields.issuer, &admission);
                 for (cert, contact) in admission.members.clone() {
                     let node = cert.node;
@@ -186,4 +186,18 @@ pub(crate) async fn admission(
         }
     };
     Err(CliError::new(format!("could not join through {address}: {error}"), help))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_site_names_its_limit_and_leaves_room_in_others() {
+        let members = vec![Contact { site: "a".into(), ..Contact::default() }; 256];
+        let error = check_room("a", members.iter()).unwrap_err().to_string();
+        assert!(error.contains("limit of 256 members"), "{error}");
+        assert!(check_room("a", members.iter().skip(1)).is_ok());
+        assert!(check_room("b", members.iter()).is_ok());
+    }
 }

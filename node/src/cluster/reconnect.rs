@@ -135,9 +135,18 @@ impl Search {
             }
             false => self.attempt_all(addresses).await?,
         };
+        // Another site's private addresses mostly lead to this LAN, so what answers there says nothing.
+        let is_hidden = self.members.is_remote(&id) && !member.contact.is_public();
+        let finding = match is_hidden {
+            true if !nobody => return None,
+            true => format!("it is in site {:?} and has no public address", member.contact.site),
+            false => finding,
+        };
         let left = self.members.state_of(&id) == Some(MemberState::Left);
         let missed = !left && (nobody || Clock::unix() <= member.cert.expires);
-        missed.then(|| format!("cannot reach member {}: {finding}", id.short()))
+        let remedy =
+            "check that it runs and that its ports are open, or remove it if it is gone for good";
+        missed.then(|| format!("cannot reach member {}: {finding}; {remedy}", id.short()))
     }
 
     /// Gossip can work while the ports for requests and blocks are closed.

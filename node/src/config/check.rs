@@ -2,6 +2,7 @@
 
 use super::Config;
 use common::CliError;
+use protocol::plan::Profile;
 use std::net::SocketAddr;
 
 impl Config {
@@ -194,10 +195,20 @@ impl Config {
                 "hours that stored responses are kept; 720 is the default",
             );
         }
-        if self.http.max_body_mib == 0 || self.node.site.is_empty() {
+        if self.http.max_body_mib == 0 {
             return usage(
-                "http.max_body_mib must be at least 1 and node.site must not be empty".into(),
-                "leave a key out to use its default",
+                "http.max_body_mib must be at least 1".into(),
+                "leave the key out to use its default",
+            );
+        }
+        let site = &self.node.site;
+        if !(1..=Profile::LABEL_MAX).contains(&site.len()) || site.contains(char::is_control) {
+            return usage(
+                format!(
+                    "the site (--site, node.site) must be 1 to {} bytes on one line",
+                    Profile::LABEL_MAX
+                ),
+                "name the place, such as berlin",
             );
         }
         if !(1..=64).contains(&self.nvme.threads) {

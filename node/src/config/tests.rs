@@ -85,3 +85,12 @@ fn several_engines_keep_their_own_sections_and_name_their_mistakes() {
         assert!(fault.contains(words), "{fault}");
     }
 }
+
+#[test]
+fn a_site_that_other_members_would_refuse_is_refused_here() {
+    for site in ["", "a\nb", &"x".repeat(257)] {
+        let mut config = Config::default();
+        config.node.site = site.into();
+        assert!(config.check().unwrap_err().to_string().contains("--site"));
+    }
+}

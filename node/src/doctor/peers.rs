@@ -52,8 +52,10 @@ async fn check(members: &Members, transfer: &Transfer, view: &MemberView) -> Che
     let way = path.as_ref().and_then(block_path).unwrap_or_default();
     let relay = path.as_ref().and_then(|path| path.via?.relay());
     let rtt = path.as_ref().and_then(|path| path.rtt_ms);
+    let name_of_path = path.as_ref().and_then(|path| Some(path.via?.name())).unwrap_or_default();
     let ahead = path.and_then(|path| path.bulk?.clock_ahead_ms);
     let via = match relay {
+        None if way.via.is_empty() => name_of_path.into(),
         None => way.via,
         Some(relay) if relay == members.id => "its uplink".into(),
         Some(relay) => format!("through {}", relay.short()),

@@ -159,7 +159,8 @@ impl State {
             // With all that live and all but one of those that may, no safe write is overlooked, even
             // if the disk of one of its owners was lost.
             // At least one must answer, because a record's site may have only one node.
-            let is_sure = missing <= 1 && missing < near.len();
+            let is_gone = self.view.has_no_site(&place) && self.is_settled(now);
+            let is_sure = missing <= 1 && missing < near.len() || is_gone;
             let is_copy = newest.is_some_and(|newest| !newest.deleted);
             return match newest {
                 Some(_) if is_copy || is_sure => self.answer_newest(now, op, is_sure, out),

@@ -59,6 +59,8 @@ pub(crate) struct View {
     home: Home,
     leaving: bool,
     others: BTreeMap<NodeId, Member>,
+    /// The homes of members that were forgotten without having left.
+    lost: BTreeMap<NodeId, Home>,
     /// How often others came to own things, or may have lost what they had.
     changes: u64,
     /// Since then.
@@ -67,8 +69,8 @@ pub(crate) struct View {
 
 impl View {
     pub(crate) fn new(me: NodeId, home: Home) -> Self {
-        let (others, owners) = (BTreeMap::new(), BTreeMap::new());
-        Self { me, home, leaving: false, others, changes: 1, owners }
+        let (others, lost, owners) = Default::default();
+        Self { me, home, leaving: false, others, lost, changes: 1, owners }
     }
 
     /// This node owns nothing any more.
@@ -118,6 +120,7 @@ impl View {
         if view.node == self.me {
             return News::Nothing;
         }
+        self.lost.remove(&view.node);
         if view.state == MemberState::Left {
             let had = self.others.remove(&view.node).is_some();
             return if had { News::Owners } else { News::Nothing };
@@ -152,7 +155,11 @@ impl View {
     /// Forgets members that are dead for so long. True when there were some.
     pub(crate) fn forget(&mut self, now: Time, after: Span) -> bool {
         let before = self.others.len();
-        self.others.retain(|_, member| member.dead.is_none_or(|since| now.since(since) < after));
+        let is_old = |_: &_, it: &mut Member| it.dead.is_some_and(|at| now.since(at) >= after);
+        for (node, member) in self.others.extract_if(.., is_old) {
+            let has_room = self.lost.len() < MEMBERS_MAX;
+            self.lost.extend(member.home.filter(|_| has_room).map(|home| (node, home)));
+        }
         self.others.len() < before
     }
 
@@ -192,6 +199,12 @@ impl View {
     /// How many members, living or dead, may own a place.
     pub(crate) fn known(&self, place: &[u8; 16]) -> usize {
         self.eligible(place, false).count()
+    }
+
+    /// Whether all members of a place's home have left it. A site that is only cut off may return.
+    pub(crate) fn has_no_site(&self, place: &[u8; 16]) -> bool {
+        let is_lost = |home| self.lost.values().any(|it| *it == home);
+        self.known(place) == 0 && Home::of_place(place).is_some_and(|home| !is_lost(home))
     }
 
     fn ranked(&self, place: &[u8; 16], only_living: bool, most: usize) -> Vec<NodeId> {

@@ -119,18 +119,19 @@ async fn a_copied_key_does_not_join_beside_the_original() {
 async fn a_full_cluster_names_its_limit() {
     let (cluster, bench) = (Cluster::plain(&tiny(), 1).await, Bench::new());
     let peer = cluster.fleet.node(0).cluster_addr();
-    let wanted = json!({ "hours": 1, "uses": 1000, "issuer": false });
+    let wanted = json!({ "hours": 1, "uses": 2000, "issuer": false });
     let text = cluster.post(0, "/admin/v1/token", &wanted).await.1["token"].take();
     let token = JoinToken::parse(text.as_str().unwrap()).unwrap();
-    for seed in 1..=255 {
-        transfer::join(peer, &token, &Keypair::from_seed(&[seed; 32])).await.unwrap();
+    for number in 1..1024u16 {
+        let seed = std::array::from_fn(|at| number.to_le_bytes()[at % 2]);
+        transfer::join(peer, &token, &Keypair::from_seed(&seed)).await.unwrap();
     }
     eventually("all are listed", async || {
-        (cluster.get(0, "/admin/v1/status").await["nodes"].as_array()?.len() == 256).then_some(())
+        (cluster.get(0, "/admin/v1/status").await["nodes"].as_array()?.len() == 1024).then_some(())
     })
     .await;
     let file = bench.file("token", text.as_str().unwrap());
     let late = bench.run(&format!("join {peer} --token-file {file} {}", options("late")));
     let (error, help) = late.refused(1);
-    assert!(error.contains("limit of 256 members") && help.contains("nodes remove"), "{late:?}");
+    assert!(error.contains("limit of 1024 members") && help.contains("nodes remove"), "{late:?}");
 }

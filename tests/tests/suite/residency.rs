@@ -84,7 +84,7 @@ async fn stored_responses_stay_in_their_site_and_outlast_the_binding() {
 }
 
 #[tokio::test]
-async fn a_response_whose_site_is_down_is_unavailable_and_not_absent() {
+async fn a_response_is_unavailable_while_its_site_is_down_and_absent_when_that_is_removed() {
     let mut cluster = Cluster::mixed(["eu", "us"].map(|site| node(site, "")).into()).await;
     cluster.report(0, "tenants set local --sites eu,us");
     let body = json!({"model": cluster.model, "input": "Hi", "max_output_tokens": 2});
@@ -96,6 +96,10 @@ async fn a_response_whose_site_is_down_is_unavailable_and_not_absent() {
     for request in [cluster.http.get(&url), cluster.http.delete(&url)] {
         assert_eq!(request.send().await.unwrap().status(), 503);
     }
+    cluster.report(1, &format!("nodes remove {dead}"));
+    let is_absent =
+        async || (cluster.http.get(&url).send().await.unwrap().status() == 404).then_some(());
+    eventually("the response is absent", is_absent).await;
 }
 
 #[tokio::test]

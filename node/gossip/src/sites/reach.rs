@@ -139,13 +139,13 @@ impl Gossip {
             let member = self.members.get_mut(node).or_else(|| self.parked.get_mut(node));
             let Some(member) = member.filter(|it| *run < it.incarnation) else { continue };
             let is_over = |since| now.since(since) >= self.config.dead_after;
-            let is_dead = member
-                .remote
-                .as_ref()
-                .map_or(member.state == MemberState::Dead, |it| it.missed.is_some_and(is_over));
+            let is_gone = match &member.remote {
+                Some(remote) => remote.missed.is_some_and(is_over),
+                None => matches!(member.state, MemberState::Dead | MemberState::Left),
+            };
             is_any = true;
             match member.beat {
-                _ if !is_dead => {}
+                _ if !is_gone => {}
                 Some(_) => restored.push(*node),
                 // Nothing signed can be shown to the earlier run, so the later one gives way.
                 None => begin_life(member, Incarnation::default(), self.config.keep_others, out),

@@ -192,7 +192,7 @@ impl Gossip {
     pub(super) fn reread_descriptions(&mut self, now: Time, out: &mut Vec<Out>) -> bool {
         let is_missing = |node: &NodeId, run: Incarnation| match self.member(node) {
             None => *node != self.node && self.config.trust.allows(node),
-            Some(it) => takes(it, run) && it.beat.as_ref().is_none_or(|it| it.incarnation != run),
+            Some(it) => run > it.incarnation || run == it.incarnation && it.beat.is_none(),
         };
         let (mut found, mut lacks_any) = (Vec::new(), false);
         for (author, summary) in self.counting().filter(|(author, _)| **author != self.node) {

@@ -116,3 +116,14 @@ fn the_owners_of_a_place_with_a_home_are_in_that_site() {
         assert_eq!(view.may_keep(&place), site == "a");
     }
 }
+
+#[test]
+fn a_site_is_gone_when_its_members_have_left_and_not_when_they_are_forgotten() {
+    let (mut view, place) = (view_of(0), Home::of("b").place([0; 16]));
+    let mut far = member(2, MemberState::Dead, 1);
+    far.contact.site = "b".into();
+    view.learn(Time(1), &far);
+    assert!(view.forget(Time(9), Span(1)) && !view.has_no_site(&place));
+    view.learn(Time(10), &MemberView { state: MemberState::Left, ..far });
+    assert!(view.has_no_site(&place) && !view.has_no_site(&[0; 16]));
+}
