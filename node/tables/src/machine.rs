@@ -68,6 +68,8 @@ pub struct Tables {
     /// Whether this run has learned all that some member knows.
     caught_up: bool,
     catching_up: Vec<(Time, u64)>,
+    /// Cached deadline, because most inputs are heartbeats that change nothing.
+    due: Option<Time>,
 }
 
 impl Tables {
@@ -75,8 +77,8 @@ impl Tables {
     pub fn new(config: Config, stored: Batch) -> Self {
         let mut replica = Replica::new(config.cert.cluster, config.secrets.clone());
         replica.add(stored);
-        let (peers, queue, catching_up) = Default::default();
-        Self { config, replica, peers, queue, storing: None, caught_up: false, catching_up }
+        let (peers, queue, catching_up, due) = Default::default();
+        Self { config, replica, peers, queue, storing: None, caught_up: false, catching_up, due }
     }
 
     /// How many entries of each author are stored here.
@@ -371,10 +373,11 @@ impl Tables {
     fn next_call(&self, peer: &Peer) -> Option<Time> {
         let Member { version, is_up, is_neighbour, .. } = peer.member;
         let is_alone = || self.peers.values().all(|it| it.calling.is_none());
-        let wanted = !peer.has_all || peer.has_more || !self.catching_up.is_empty() && is_alone();
+        let wanted =
+            || !peer.has_all || peer.has_more || !self.catching_up.is_empty() && is_alone();
         let callable =
             is_up && is_neighbour && version >= Some(VERSION_6) || !peer.waiting.is_empty();
-        (callable && peer.calling.is_none() && wanted).then_some(peer.call_at)
+        (callable && peer.calling.is_none() && wanted()).then_some(peer.call_at)
     }
 
     fn call(&mut self, now: Time, node: NodeId, out: &mut Vec<Out>) {
@@ -413,9 +416,10 @@ impl Machine for Tables {
     fn handle(&mut self, now: Time, input: In, out: &mut Vec<Out>) {
         match input {
             In::Member(node, member) => {
-                if self.peers.get(&node).is_none_or(|peer| peer.member != member) {
-                    self.change_peer(node, |peer| (peer.member, peer.call_at) = (member, now));
+                if self.peers.get(&node).is_some_and(|peer| peer.member == member) {
+                    return;
                 }
+                self.change_peer(node, |peer| (peer.member, peer.call_at) = (member, now));
             }
             In::Purge(call, tombstone) => {
                 self.queue.push_back((
@@ -449,24 +453,23 @@ impl Machine for Tables {
         let over = self.catching_up.extract_if(.., |(until, _)| self.caught_up || *until <= now);
         out.extend(over.map(|(_, call)| Out::Done(call, Ok(0))));
         let is_purging = self.is_purging();
-        for node in self.peers.keys().copied().collect::<Vec<_>>() {
-            let Some(peer) = self.peers.get_mut(&node) else { continue };
-            if peer.has_all && !is_purging {
-                out.extend(peer.waiting.drain(..).map(|call| Out::Done(call, Ok(0))));
-            }
-            if self
-                .peers
-                .get(&node)
-                .and_then(|peer| self.next_call(peer))
-                .is_some_and(|at| at <= now)
-            {
+        for peer in self.peers.values_mut().filter(|peer| peer.has_all && !is_purging) {
+            out.extend(peer.waiting.drain(..).map(|call| Out::Done(call, Ok(0))));
+        }
+        let is_due =
+            |tables: &Self, peer: &Peer| tables.next_call(peer).is_some_and(|at| at <= now);
+        let due = self.peers.iter().filter(|(_, peer)| is_due(self, peer));
+        for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
+            // One call may make the next needless.
+            if self.peers.get(&node).is_some_and(|peer| is_due(self, peer)) {
                 self.call(now, node, out);
             }
         }
+        let calls = self.peers.values().filter_map(|peer| self.next_call(peer));
+        self.due = calls.chain(self.catching_up.iter().map(|(until, _)| *until)).min();
     }
 
     fn deadline(&self) -> Option<Time> {
-        let calls = self.peers.values().filter_map(|peer| self.next_call(peer));
-        calls.chain(self.catching_up.iter().map(|(until, _)| *until)).min()
+        self.due
     }
 }
