@@ -157,6 +157,8 @@ pub enum Out {
     },
     /// A member (this node too) changed state, contact or load.
     Member(Box<MemberView>),
+    /// The same for a remote member of which only the load has changed.
+    Load(Box<MemberView>),
     /// A valid member, new or renewed: let it in, and keep its certificate.
     Allow(MemberCert),
     /// This node's certificate was renewed: keep it, and show it from now on.

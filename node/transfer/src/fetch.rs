@@ -83,6 +83,8 @@ pub(crate) async fn run(job: &Arc<Job>, addrs: &[SocketAddr]) -> Result<(), Stop
     let (pool, mut left) = (inner.bulk_pools.of(node), BTreeSet::from_iter(0..job.op.blocks.len()));
     let bytes = block_bytes.saturating_mul(left.len() as u64);
     let wanted = ((bytes / BATCH_BYTES_MIN) as usize).min(left.len()).min(inner.bulk.connections);
+    // A stream takes the first address that answers, which may be on a management network.
+    let wanted = wanted.max((addrs.len() > 1 && !inner.host.is_far(&node)).into());
     let largest =
         BATCH_BYTES * inner.paths.rtt(&node).map_or(1, |rtt| rtt.as_millis().max(1) as u64);
     let blocks = |bytes: u64| (bytes / block_bytes).max(1) as usize;

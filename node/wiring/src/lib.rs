@@ -237,6 +237,9 @@ fn from_gossip(effect: gossip::Out) -> [Option<Delivery>; 3] {
             Some(Delivery::Local(Input::State(state::In::Member(view.clone())))),
             Some(Delivery::Member(view)),
         ],
+        Out::Load(view) => {
+            [Some(to_router(router::In::Member(view.clone()))), Some(Delivery::Member(view)), None]
+        }
         Out::Allow(cert) => {
             let known = Delivery::Local(Input::State(state::In::Known(cert.node)));
             [Some(known), Some(Delivery::Allow(cert)), None]

@@ -21,8 +21,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 const GATEWAYS: usize = 2;
-/// Loads in one part. Every node of the cluster handles each, so a larger site tells each less often.
+/// Loads in one part, and in one part of each gateway together. Every node of the cluster handles each, so in a
+/// larger cluster each is told less often.
 const LOADS_PER_PART: usize = 4;
+const LOADS_PER_ROUND: usize = 48;
 /// Entries of all the sketches in one summary: 400 kB.
 const ENTRIES_MAX: usize = 32_768;
 /// A member repeats an unchanged sketch after so many heartbeats, because frames can be lost.
@@ -181,7 +183,9 @@ impl Gossip {
         let mut had_tenants = false;
         if is_whole || now >= self.sites.gateway.hints_at {
             self.sites.gateway.hints_at = now + self.link_interval();
-            changes.loads = self.new_loads(if is_whole { usize::MAX } else { LOADS_PER_PART });
+            let gateways = self.sites.summaries.values().filter(|it| it.role.is_gateway).count();
+            let share = (LOADS_PER_ROUND / gateways.max(1)).clamp(1, LOADS_PER_PART);
+            changes.loads = self.new_loads(if is_whole { usize::MAX } else { share });
             let gateway = &mut self.sites.gateway;
             changes.sketch = gateway.sketch_changes();
             changes.tenants = std::mem::take(&mut gateway.tenants);

@@ -229,7 +229,7 @@ impl Gossip {
             && remote.load.as_ref().is_none_or(|it| it.beat < load.beat)
         {
             remote.load = Some(load);
-            out.push(Out::Member(Box::new(member.view())));
+            out.push(Out::Load(Box::new(member.view())));
         }
     }
 }

@@ -399,7 +399,7 @@ impl World {
                     self.nodes[n].index.forget(&node, incarnation);
                     self.nodes[n].said.push((self.now, Out::Forget { node, incarnation }));
                 }
-                Out::Member(view) => {
+                Out::Member(view) | Out::Load(view) => {
                     if self.nodes[n].states.insert(view.node, view.state) != Some(view.state) {
                         self.changes.push((self.now, n, view.node, view.state));
                     }

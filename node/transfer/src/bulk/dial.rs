@@ -97,13 +97,13 @@ impl Dialler {
             return Ok(addr);
         }
         let (mut best, mut why) = (None, "no address is known".to_owned());
-        for (addr, greeted) in
-            addrs.iter().zip(join_all(addrs.iter().map(|addr| self.greet(*addr))).await)
-        {
+        let greetings = join_all(addrs.iter().map(|addr| self.greet(*addr))).await;
+        let has_choice = greetings.iter().flatten().count() > 1;
+        for (addr, greeted) in addrs.iter().zip(greetings) {
             let connection = async { self.choose(greeted?, None).await };
             match connection.await {
                 Ok(connection) => {
-                    let rate = self.rate(connection).await;
+                    let rate = if has_choice { self.rate(connection).await } else { 0.0 };
                     best = best.filter(|(_, fastest)| *fastest >= rate).or(Some((*addr, rate)));
                 }
                 Err(error) => why = error,

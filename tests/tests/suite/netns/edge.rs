@@ -5,7 +5,7 @@ mod internet;
 use super::Node;
 use crate::kit::{eventually, http};
 use crate::prompts::text;
-use internet::{Home, Nat, online};
+use internet::{Home, Host, Nat, online};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,8 @@ async fn serves(entry: &Node, target: &Node) {
 }
 
 /// `reader` serves a prompt from the blocks of `holder`.
-async fn fetches(reader: &Node, holder: &Node) {
-    let (prompt, salt) = (text(1, 600), format!("{:.8} {:.8}", reader.id, holder.id));
+async fn fetches(reader: &Node, holder: &Node, seed: u64) {
+    let (prompt, salt) = (text(seed, 600), format!("{:.8} {:.8}", reader.id, holder.id));
     assert!(holder.ask(holder, &prompt, &salt).await.ok());
     let body =
         json!({"messages": [{"role": "user", "content": prompt}], "nvext": {"cache_salt": salt}});
@@ -38,7 +38,7 @@ async fn are_one_cluster(nodes: &[&Node]) {
     let pairs =
         || nodes.iter().flat_map(|a| nodes.iter().filter(|b| a.id != b.id).map(move |b| (*a, *b)));
     futures::future::join_all(pairs().map(|(a, b)| serves(a, b))).await;
-    futures::future::join_all(pairs().map(|(a, b)| fetches(a, b))).await;
+    futures::future::join_all(pairs().map(|(a, b)| fetches(a, b, 1))).await;
 }
 
 async fn goes(from: &Node, to: &Node, via: &str) {
@@ -145,6 +145,47 @@ fn a_site_serves_while_its_link_is_cut_or_the_hub_is_dead_and_comes_back() {
         let hub = net.node(&public, "core", "").await;
         recover(&hub, &edge, "the hub's return").await;
     });
+}
+
+#[test]
+fn homes_go_on_through_a_second_hub_when_the_first_dies() {
+    online("homes_go_on_through_a_second_hub_when_the_first_dies", async |net| {
+        let public = [net.public_host(), net.public_host()];
+        let homes = [Nat::Symmetric; 2].map(|it| net.home(it));
+        let hosts = homes.each_ref().map(|home| net.home_host(home, None));
+        let first = net.node(&public[0], "core", "").await;
+        let second = net.node(&public[1], "lab1", "").await;
+        let (a, b) = (net.node(&hosts[0], "shop", "").await, net.node(&hosts[1], "lab", "").await);
+        are_one_cluster(&[&first, &second, &a, &b]).await;
+        drop(first);
+        recover(&a, &b, "the first hub's death").await;
+        goes(&a, &b, "relay").await;
+    });
+}
+
+#[test]
+fn small_fetches_take_the_faster_of_two_networks_although_it_is_named_last() {
+    online(
+        "small_fetches_take_the_faster_of_two_networks_although_it_is_named_last",
+        async |net| {
+            let (public, hosts) = (net.public_host(), [net.public_host(), net.public_host()]);
+            let flags = Host::add_fast_wire(&hosts);
+            let hub = net.node(&public, "core", "").await;
+            let a = net.node(&hosts[0], "shop", &flags[0]).await;
+            let b = net.node(&hosts[1], "shop", &flags[1]).await;
+            are_one_cluster(&[&hub, &a, &b]).await;
+            eventually("the fast wire is in use", async || {
+                let blocks = a.view(&b).await["path"]["blocks"].clone();
+                let is_fast = blocks["address"].as_str()?.starts_with("10.9.");
+                (is_fast && blocks["connections"] == 1).then_some(())
+            })
+            .await;
+            let before = hosts[0].received();
+            fetches(&a, &b, 2).await;
+            let [slow, fast] = [0, 1].map(|wire| hosts[0].received()[wire] - before[wire]);
+            assert!(fast > 500e3 && slow < fast, "{slow} and {fast}");
+        },
+    );
 }
 
 /// With `DYNAMO_TEST_FULL=1` there are 20 sites, and the traffic is counted for a minute.

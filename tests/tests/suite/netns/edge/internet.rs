@@ -20,6 +20,13 @@ impl Machine {
     fn sh(&self, script: &str) {
         sh(self.command("sh"), script);
     }
+
+    /// Bytes received and sent.
+    fn traffic(&self, device: &str) -> [f64; 2] {
+        let table = std::fs::read_to_string(format!("/proc/{}/net/dev", self.pid())).unwrap();
+        let line = table.lines().find_map(|it| it.trim().strip_prefix(device)?.strip_prefix(':'));
+        [0, 8].map(|column| line.unwrap().split_whitespace().nth(column).unwrap().parse().unwrap())
+    }
 }
 
 /// This process's namespace. It joins the public addresses, and swallows packets for all others.
@@ -167,6 +174,26 @@ impl Internet {
     }
 }
 
+impl Host {
+    /// Slows the public side of both down, and connects them by a fast wire. Returns their flags, which name that last.
+    pub(super) fn add_fast_wire(hosts: &[Self; 2]) -> [String; 2] {
+        let other = hosts[1].machine.pid();
+        hosts[0].machine.sh(&format!("ip link add data type veth peer name data netns {other}"));
+        hosts.each_ref().map(|Self { machine, number }| {
+            machine.sh(&format!(
+                "tc qdisc add dev wan root tbf rate 10mbit burst 16kb latency 20ms
+                 ip address add 10.9.0.{number}/24 dev data; ip link set data up"
+            ));
+            format!("--advertise {PUBLIC}.{number}:7600,10.9.0.{number}:7600")
+        })
+    }
+
+    /// Bytes that it has received on its public side, and on the fast wire.
+    pub(super) fn received(&self) -> [f64; 2] {
+        ["wan", "data"].map(|device| self.machine.traffic(device)[0])
+    }
+}
+
 impl Home {
     /// The flags for its `nth` node, to which ports are forwarded.
     pub(super) fn advertise(&self, nth: u8, port: u16) -> String {
@@ -203,10 +230,7 @@ impl Home {
 
     /// Bytes that the router has received and sent on its public side, with Ethernet headers.
     pub(super) fn traffic(&self) -> [f64; 2] {
-        let table =
-            std::fs::read_to_string(format!("/proc/{}/net/dev", self.router.pid())).unwrap();
-        let line = table.lines().find_map(|it| it.trim().strip_prefix("wan:")).unwrap();
-        [0, 8].map(|column| line.split_whitespace().nth(column).unwrap().parse().unwrap())
+        self.router.traffic("wan")
     }
 
     pub(super) fn mend(&self) {
