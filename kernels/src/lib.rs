@@ -4,16 +4,19 @@
 //! * [`Pool`]: DRAM slots for blocks; who may read or write a slot is checked here, by an atomic
 //!   word per slot, so that no caller can make two parties meet in one slot.
 //! * [`rdma`]: queues that send slots to slots on other machines.
+//! * [`gpus`]: the memory of NVIDIA's GPUs.
 //! * [`prefer_huge_pages`]: advice about memory that is read from end to end (weights).
 //!
 //! Knows nothing of requests, peers or block keys. Every `unsafe` block states why it is sound.
 
+mod gpus;
 mod huge;
 mod mapped;
 mod pool;
 pub mod rdma;
 pub mod simd;
 
+pub use gpus::{Gpu, gpus};
 pub use huge::prefer_huge_pages;
 pub use mapped::MappedFile;
 pub use pool::{PAGE, Pool, PoolError, SlotReader, SlotWriter};

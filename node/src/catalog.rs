@@ -157,17 +157,14 @@ pub(crate) struct Offer {
 }
 
 /// Engines of members that serve, or will again in a moment.
-fn offering(view: &MemberView) -> &[EngineReport] {
-    match view.state {
-        MemberState::Alive | MemberState::Suspect | MemberState::Draining => &view.engines,
-        MemberState::Left | MemberState::Dead => &[],
-    }
+fn offering(view: &MemberView) -> impl Iterator<Item = &EngineReport> {
+    view.offers().filter(|_| !matches!(view.state, MemberState::Left | MemberState::Dead))
 }
 
 /// Whether two views of a member offer different models, or their blocks in different forms.
 pub(crate) fn offers_differ(before: Option<&MemberView>, now: &MemberView) -> bool {
     let said = |view: &MemberView| -> Vec<(BlobDigest, [u8; 32], u32, StorageId)> {
-        offering(view).iter().map(|e| (e.card, e.routing, e.context, e.storage)).collect()
+        offering(view).map(|e| (e.card, e.routing, e.context, e.storage)).collect()
     };
     before.map(said).unwrap_or_default() != said(now)
 }
@@ -374,7 +371,7 @@ impl Catalog {
     ) -> BTreeMap<BlobDigest, Offer> {
         let learnt = self.learnt.lock();
         let mut unknown: BTreeMap<BlobDigest, Offer> = BTreeMap::new();
-        for (node, report) in views.values().flat_map(|v| offering(v).iter().map(|e| (v.node, e))) {
+        for (node, report) in views.values().flat_map(|v| offering(v).map(|e| (v.node, e))) {
             let card = report.card;
             if self.has(card) || learnt.contains_key(&card) {
                 continue;

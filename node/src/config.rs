@@ -8,6 +8,7 @@ mod mock;
 mod nvme;
 mod patterns;
 mod placement;
+pub(crate) mod recipe;
 mod server;
 mod sockets;
 mod transfer;
@@ -337,7 +338,11 @@ impl Config {
         };
         config.expand_paths();
         config.apply(args);
+        let awaits_recipe = config.take_recipe(args)?;
         config.engine.apply(args)?;
+        if awaits_recipe {
+            config.engine.0 = vec![EngineConfig { kind: Kind::None, ..EngineConfig::default() }];
+        }
         config.check()?;
         Ok(config)
     }

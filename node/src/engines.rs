@@ -10,5 +10,6 @@ pub(crate) mod nvme;
 pub(crate) mod queue;
 mod relay;
 mod server_model;
+pub(crate) mod standby;
 pub(crate) mod table;
 pub(crate) mod tiers;

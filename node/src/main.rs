@@ -24,12 +24,14 @@ mod http;
 mod jobs;
 mod limits;
 mod logging;
+mod mirror;
 mod outdated;
 mod requests;
 mod startup;
 mod table_store;
 mod tenants;
 mod usage;
+mod weights;
 
 use cli::args::{Cli, Command, ConfigCommand, RouteCommand};
 use cli::{manual, verbs};

@@ -2,5 +2,6 @@
 
 pub(crate) mod attempt;
 pub(crate) mod entry;
+pub(crate) mod images;
 pub(crate) mod tally;
 pub(crate) mod view;

@@ -58,7 +58,8 @@ pub(crate) async fn start(args: &NodeArgs) -> Result<(), CliError> {
 
 /// `dynamo-node join`: asks a member to be admitted, or goes on as a member.
 pub(crate) async fn join(args: &JoinArgs) -> Result<(), CliError> {
-    let (hangups, mut dir) = (hangups()?, DataDir::open(&args.node)?);
+    let node = NodeArgs { mirror: args.mirror, ..args.node.clone() };
+    let (hangups, mut dir) = (hangups()?, DataDir::open(&node)?);
     // An issuer renews its own certificate.
     let valid =
         |known: &Membership| Clock::unix() <= known.cert.expires || known.issuing().is_some();

@@ -2,6 +2,7 @@
 //! and the LoRA adapter.
 
 use crate::hash::Token;
+use crate::image::Image;
 use serde::{Deserialize, Serialize};
 
 /// Most alternatives that a request can ask log probabilities for, as in OpenAI's API.
@@ -38,9 +39,29 @@ pub struct Options {
     pub min_tokens: u32,
     /// Fields that go to a server as they are: name and JSON text.
     pub native: Vec<(String, String)>,
+    /// The images of the prompt, in its order.
+    pub images: Vec<Image>,
+    /// What is wanted instead of tokens.
+    pub task: Option<Task>,
+}
+
+/// A request that generates nothing. Its answer comes in [`crate::prompt::StreamItem::Output`]s.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Task {
+    /// A JSON body for `/v1/embeddings`. The prompt's tokens only tell its size.
+    Embed(String),
+    /// The same for `/v1/rerank`.
+    Rerank(String),
+    /// The encoded [`crate::image::Layout`] of the prompt, which is the placeholder of one image.
+    Layout,
 }
 
 impl Options {
+    /// Whether an answer without them would be of no use.
+    pub fn are_essential(&self) -> bool {
+        self.task.is_some() || !self.images.is_empty()
+    }
+
     /// The names of the request fields that have set them.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         let own = [("ignore_eos", self.ignore_eos), ("min_tokens", self.min_tokens > 0)];

@@ -445,6 +445,12 @@ impl MemberView {
         self.peering != Peering::Mesh
     }
 
+    /// The models that it serves, or starts on demand.
+    pub fn offers(&self) -> impl Iterator<Item = &EngineReport> {
+        let stopped = |it: &&EngineReport| self.engines.iter().all(|up| up.engine != it.engine);
+        self.engines.iter().chain(self.profile.standby.iter().map(|it| &it.report).filter(stopped))
+    }
+
     /// The target of one of its engines.
     pub fn target(&self, engine: EngineId) -> Target {
         Target { node: self.node, incarnation: self.incarnation, engine, dp_rank: 0 }

@@ -3,10 +3,11 @@
 
 use crate::block::{BlockClass, Tier};
 use crate::hash::PrefixHash;
-use crate::id::{NodeId, RequestId, SessionId, TenantId};
+use crate::id::{EngineId, NodeId, RequestId, SessionId, TenantId};
 use crate::sign::{Keypair, Signature};
 use crate::tables::Exchange;
 use crate::time::Span;
+use crate::wire::models::{Answer, Question};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -216,6 +217,10 @@ pub enum Call {
     Bucket,
     /// A frame about records, from a remote member. Answered by an empty [`Reply::Done`]. Since version 7.
     State(Box<crate::wire::state::StateFrame>),
+    /// A request waits for this engine on standby. Answered by an empty [`Reply::Done`]. Since version 7.
+    Wake(EngineId),
+    /// Answered by [`Reply::Models`]. Since version 7.
+    Models(Question),
 }
 
 /// What a member knows of its bucket, which need not be that of the others.
@@ -242,4 +247,6 @@ pub enum Reply {
     Tables(Exchange),
     /// `None` from a member without one.
     Bucket(Option<BucketReport>),
+    /// About models.
+    Models(Answer),
 }

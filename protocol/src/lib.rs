@@ -17,6 +17,7 @@ pub mod disk;
 pub mod event;
 pub mod hash;
 pub mod id;
+pub mod image;
 pub mod kv;
 pub mod machine;
 pub mod op;

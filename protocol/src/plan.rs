@@ -1,5 +1,6 @@
 //! Where a request goes and what it is expected to cost.
 
+use crate::event::EngineReport;
 use crate::hash::PrefixHash;
 use crate::id::{EngineId, NodeId, Target};
 use crate::time::Span;
@@ -80,8 +81,8 @@ pub struct Announcement {
     pub hashes: Vec<PrefixHash>,
 }
 
-/// What an operator says of a node. It does not change while the node runs.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+/// What rarely changes about a node.
+#[derive(Clone, PartialEq, Serialize, Deserialize, Debug, Default)]
 pub struct Profile {
     /// What requests can require or prefer, such as `rack=a`.
     pub labels: Vec<String>,
@@ -89,6 +90,54 @@ pub struct Profile {
     pub taints: Vec<String>,
     /// Its engines.
     pub engines: Vec<EngineProfile>,
+    /// The models of its engines that start on demand. Since version 7, which encodes them by [`with_standby`].
+    #[serde(skip)]
+    pub standby: Vec<Standby>,
+}
+
+/// Encodes a whole [`Profile`].
+pub mod with_standby {
+    use super::Profile;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    /// For serde.
+    pub fn serialize<S: Serializer>(profile: &Profile, to: S) -> Result<S::Ok, S::Error> {
+        (profile, &profile.standby).serialize(to)
+    }
+
+    /// For serde.
+    pub fn deserialize<'de, D: Deserializer<'de>, P: From<Profile>>(
+        from: D,
+    ) -> Result<P, D::Error> {
+        let (profile, standby) = Deserialize::deserialize(from)?;
+        Ok(Profile { standby, ..profile }.into())
+    }
+}
+
+/// A model of an engine that starts on demand.
+#[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
+pub struct Standby {
+    /// As while it runs, without a load.
+    pub report: EngineReport,
+    /// How it is now.
+    pub state: StandbyState,
+    /// How long its last start took.
+    pub start: Span,
+}
+
+/// The state of an engine that starts on demand, in the order of how soon it can serve.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub enum StandbyState {
+    /// It serves.
+    Running,
+    /// It starts, or will as soon as its group lets it.
+    Starting,
+    /// It can start at once.
+    Stopped,
+    /// Another engine of its group is in use.
+    Blocked,
+    /// Its last start failed, and it pauses before the next.
+    Failed,
 }
 
 impl Profile {
@@ -99,8 +148,11 @@ impl Profile {
 
     /// Whether it is within the limits.
     pub fn fits(&self) -> bool {
-        self.labels.len().max(self.taints.len()).max(self.engines.len()) <= Self::LIST_MAX
-            && self.labels.iter().chain(&self.taints).all(|label| label.len() <= Self::LABEL_MAX)
+        let lists = [self.labels.len(), self.taints.len(), self.engines.len(), self.standby.len()];
+        let names = self.standby.iter().flat_map(|it| [&it.report.model, &it.report.kind]);
+        let mut texts = self.labels.iter().chain(&self.taints).chain(names);
+        lists.iter().all(|length| *length <= Self::LIST_MAX)
+            && texts.all(|text| text.len() <= Self::LABEL_MAX)
     }
 
     /// The label that a node adds for an engine that can hand blocks over by NIXL.

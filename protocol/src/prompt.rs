@@ -171,6 +171,8 @@ pub enum StreamItem {
     Held(HeldBlocks),
     /// Comes after `Started` with the names of the options that the engine lacks. Since version 7.
     Ignored(Vec<String>),
+    /// The next bytes of the answer to a [`crate::controls::Task`]. Since version 7.
+    Output(Vec<u8>),
     /// The tokens from here on come from another attempt. Only an entry node says it, to its frontend.
     #[serde(skip)]
     Resumed(Box<Resumed>),
@@ -360,6 +362,13 @@ pub enum Refusal {
     #[error("{0}")]
     #[serde(skip)]
     TooSlow(String),
+    /// The model's engines are on standby, and fail to start. Only an entry node says it, too.
+    #[error(
+        "the engine of {0:?} did not start, and is tried again later; `dynamo-node status` on node {node} says why",
+        node = .1.short()
+    )]
+    #[serde(skip)]
+    NotStarted(String, NodeId),
 }
 
 #[cfg(test)]

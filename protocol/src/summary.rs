@@ -92,6 +92,7 @@ pub struct Description {
     /// Its site, addresses and engines, under its own signature.
     pub beat: Heartbeat,
     /// Its labels and roles.
+    #[serde(with = "crate::plan::with_standby")]
     pub profile: Profile,
     /// The wire version that the author has agreed with it.
     pub version: Option<u16>,

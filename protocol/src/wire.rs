@@ -10,6 +10,7 @@ pub mod bulk;
 pub mod gossip;
 pub mod handshake;
 pub mod join;
+pub mod models;
 pub(crate) mod packed;
 pub mod relay;
 pub mod serve;

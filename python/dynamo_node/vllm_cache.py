@@ -108,6 +108,8 @@ def name(config: Any, cache: Any, found: Layout, tensors: dict[str, Any]) -> str
     if has_draft_layers(config):
         draft = config.speculative_config.draft_model_config
         details += [config.speculative_config.method, weights(draft.model, draft.revision)]
+    if settings := getattr(model.multimodal_config, "mm_processor_kwargs", None):
+        details.append(sorted(settings.items()))
     details = [details, str(model.dtype), weights(model.model, model.revision)]
     digest = hashlib.sha256(json.dumps(details, default=str).encode())
     return " ".join([f"vllm-{VERSION[0]}.{VERSION[1]}", *backends, str(cache.kv_cache_layout), digest.hexdigest()[:32]])

@@ -3,9 +3,11 @@
 The last line is `N passed, N failed, N skipped`.
 """
 
+import base64
 import os
 import random
 import signal
+import struct
 import subprocess
 import sys
 import tempfile
@@ -13,6 +15,7 @@ import threading
 import time
 import traceback
 import urllib.error
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -380,6 +383,63 @@ def no_nixl():
             assert len(node.complete(tokens(300), 4)[0]) == 4
 
 
+def pooling(route, name):
+    """The OpenAI SDK asks a node without an engine, and the server itself."""
+    with vllm_pair.nodes(BINARY, VLLM, name, f"{FLOAT} --enforce-eager", count=1, usual=False) as (node,):
+        entry = next(it["http"] for it in node.status()["nodes"] if it["id"] != node.id)
+        command = [Path(VLLM).with_name("python"), Path(__file__).with_name("pooling_sdk.py"), route, entry, node.engine()["url"]]
+        variables = Path(f"/proc/{node.engine()['pid']}/environ").read_text().split("\0")
+        key = next(it.split("=", 1)[1] for it in variables if it.startswith("VLLM_API_KEY="))
+        assert node.engine()["warnings"] == [], node.engine()
+        return subprocess.check_output(command, env=os.environ | {"OPENAI_API_KEY": key}, text=True).strip()
+
+
+def picture(seed):
+    """A PNG of noise, as a URL."""
+
+    def chunk(content):
+        return struct.pack(">I", len(content) - 4) + content + struct.pack(">I", zlib.crc32(content))
+
+    rows = b"".join(b"\0" + random.Random(seed * 100 + row).randbytes(90) for row in range(20))
+    chunks = [b"IHDR" + struct.pack(">IIBBBBB", 30, 20, 8, 2, 0, 0, 0), b"IDAT" + zlib.compress(rows), b"IEND"]
+    return "data:image/png;base64," + base64.b64encode(b"\x89PNG\r\n\x1a\n" + b"".join(map(chunk, chunks))).decode()
+
+
+def images():
+    def body(node, url, salt="s"):
+        text = {"type": "text", "text": " ".join(map(str, range(60)))}
+        content = [text, {"type": "image_url", "image_url": {"url": url}}, text]
+        fields = {"messages": [{"role": "user", "content": content}], "logprobs": True}
+        return {name: it for name, it in node.body("", 8, salt).items() if name != "prompt"} | fields
+
+    def look(*arguments):
+        answer = ask(arguments[0].port, "/v1/chat/completions", body(*arguments))
+        logprobs = [it["logprob"] for it in answer["choices"][0]["logprobs"]["content"]]
+        return answer["nvext"]["completion_token_ids"], logprobs, answer["nvext"]["route"]["cached_tokens"], answer["usage"]
+
+    with nodes("llava", f"{FLOAT} --block-size 64") as (first, second):
+        end = (look(first, picture(1))[3]["prompt_tokens"] - 1) // 64 * 64
+
+        def has_all():
+            candidates = ask(second.port, "/admin/v1/route/explain", body(second, picture(1)))["candidates"]
+            return all(it["estimate"]["computed_tokens"] <= 64 and not it.get("wait_ms") for it in candidates)
+
+        until("both nodes know the prefix", has_all)
+        fetched, own = look(second, picture(1)), look(first, picture(1))
+        assert (fetched[2]["peer"], own[2]["gpu"]) == (end, end) and fetched[:2] == own[:2], (end, fetched, own)
+        other, cold = look(second, picture(2)), look(second, picture(2), "cold")
+        assert distance(other, own) > 1e-2 and distance(other, cold) < 1e-3, (own, other, cold)
+        assert 0 < sum(other[2].values()) < end - 144, other
+
+        try:
+            look(first, picture(3)[:122])
+            raise AssertionError("half an image was taken")
+        except urllib.error.HTTPError as error:
+            assert error.code == 400, error.read()
+        is_clean(first), is_clean(second)
+        return f"exact from a peer; another image differs by {distance(other, own):.1e}"
+
+
 TESTS = {
     "gemma3": partial(second_turn, "gemma3", FLOAT),
     "gpt-oss": partial(second_turn, "gpt-oss", HALF),
@@ -403,6 +463,9 @@ TESTS = {
     "no-prefix-caching": no_prefix_caching,
     "nixl": nixl,
     "no-nixl": no_nixl,
+    "images": images,
+    "embeddings": partial(pooling, "embeddings", "sentence-transformers/all-MiniLM-L6-v2"),
+    "rerank": partial(pooling, "rerank", "cross-encoder/ms-marco-MiniLM-L6-v2"),
 }
 
 chosen, failed = sys.argv[4:] or TESTS, 0

@@ -81,8 +81,8 @@ class Node:
 
 
 @contextmanager
-def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), variables=(), engines=(), kind="vllm"):
-    """They fetch whatever they can. `config` has further sections; the last three add flags, variables and keys to each engine."""
+def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), variables=(), engines=(), kind="vllm", usual=True):
+    """They fetch whatever they can. `config` has further sections; the next three add flags, variables and keys to each engine."""
     with tempfile.TemporaryDirectory() as temporary, ExitStack() as stack:
         all, first, waits = [Node(Path(temporary) / str(at)) for at in range(count)], free_port(), []
         for node, own, more, keys in zip_longest(all, each, variables, engines, fillvalue=""):
@@ -91,7 +91,7 @@ def nodes(binary, vllm, path, flags, count=2, config="", dram_mib=512, each=(), 
             env = ", ".join(f"{name} = {json.dumps(value)}" for name, value in env.items())
             (node.folder / "node.toml").write_text(
                 f'[engine]\nkind = "{kind}"\nmodel = "{path}"\nserved_name = "m"\n{keys}\n'
-                f'server.command = ["{vllm}"]\nserver.args = {json.dumps(f"{FLAGS[kind]} {flags} {own}".split())}\n'
+                f'server.command = ["{vllm}"]\nserver.args = {json.dumps(f"{FLAGS[kind] * usual} {flags} {own}".split())}\n'
                 f"server.env = {{ {env} }}\n[dram]\nmib = {dram_mib}\n[nvme]\nmib = 0\n"
                 f"[placement]\nassume_prefill_tokens_s = 50.0\nassume_bandwidth_mb_s = 1000.0\n{config}"
             )

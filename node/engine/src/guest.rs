@@ -7,6 +7,7 @@ mod dialect;
 mod endpoint;
 mod events;
 mod health;
+mod images;
 mod job;
 mod launch;
 mod nixl;
@@ -47,6 +48,9 @@ const EXIT_WITHIN: Duration = Duration::from_millis(200);
 
 /// More than any engine holds; the node takes some hundred bytes for each 64.
 const KV_TOKENS_MAX: u32 = 1 << 28;
+
+/// Above the estimated tokens of all inputs of any request for embeddings.
+const INPUTS_TOKENS_MAX: u32 = 1 << 21;
 
 /// What a guest is told beside its server and its model.
 #[derive(Clone, Debug)]
@@ -189,6 +193,7 @@ impl Guest {
                 config.context.saturating_mul(Conversation::CONTEXT_FACTOR),
                 Conversation::BYTES_PER_TOKEN,
             ),
+            Takes::Inputs => (INPUTS_TOKENS_MAX, 1),
             _ => (config.context, 1),
         };
         let kv_tokens = config.kv_tokens.saturating_mul(scale);

@@ -24,6 +24,8 @@ pub(crate) struct Ask {
     /// History in the shape chat templates read: `role`, `content`, `tool_calls`,
     /// `reasoning_content`. Without ids, which must not reach the prompt.
     pub(crate) messages: Vec<Message>,
+    /// The images that the messages name by their numbers, once the model is known.
+    pub(crate) images: Vec<crate::images::Attached>,
     /// A prompt without a template, instead of messages and tools (Completions only).
     pub(crate) raw: Option<Raw>,
     /// The prompt ends with the history, without the head of an answer.

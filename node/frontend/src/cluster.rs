@@ -168,6 +168,16 @@ impl ServedModel {
         if self.model.is_stand_in() { Conversation::BYTES_PER_TOKEN } else { 1 }
     }
 
+    /// Whether it gives embeddings or reranks, and generates nothing.
+    pub fn is_pooling(&self) -> bool {
+        self.model.pooling_context().is_some()
+    }
+
+    /// Its context, as clients are told it.
+    pub(crate) fn listed_context(&self) -> u32 {
+        self.model.pooling_context().unwrap_or_else(|| self.listed(self.context))
+    }
+
     /// So many of the node's tokens, in the unit in which clients are told the context.
     pub(crate) fn listed(&self, tokens: u32) -> u32 {
         tokens / if self.model.is_stand_in() { Conversation::CONTEXT_FACTOR } else { 1 }

@@ -40,6 +40,8 @@ pub(crate) struct Block {
     source: Option<Box<Value>>,
     /// In Chat Completions, `file` holds the two fields below.
     file: Option<Box<Value>>,
+    /// A URL, or in Chat Completions an object with one.
+    image_url: Option<Box<Value>>,
     filename: Lenient<String>,
     file_data: Lenient<String>,
     title: Lenient<String>,
@@ -147,6 +149,14 @@ const SILENT: [&str; 10] = [
     "fallback",
 ];
 
+pub(crate) const TEXT_ONLY: &str = "this model reads text only";
+
+/// What replaces the block of this kind at `at`.
+pub(crate) fn note(kind: &str, why: &str, at: &str, ignored: &mut Vec<Outcome>) -> String {
+    ignored.push(Outcome::rejected(at, format!("{why}, so a note replaces the {kind:.64}")));
+    format!("[{kind:.64}: {why}]")
+}
+
 /// The last pin of some blocks.
 pub(crate) fn last_pin(blocks: &[Block]) -> Option<CacheControl> {
     blocks.iter().rev().find_map(|block| block.cache_control.clone())
@@ -193,16 +203,19 @@ impl Block {
         at: &str,
         ignored: &mut Vec<Outcome>,
     ) -> Result<String, ApiError> {
-        Ok(self.take_text(at, ignored)?.unwrap_or_else(|| {
-            let why =
-                format!("this model reads text only, so a note replaces the {:.64}", self.kind);
-            ignored.push(Outcome::rejected(at, why));
-            self.note()
-        }))
+        let text = self.take_text(at, ignored)?;
+        Ok(text.unwrap_or_else(|| note(&self.kind, TEXT_ONLY, at, ignored)))
     }
 
-    fn note(&self) -> String {
-        format!("[{:.64}: this model reads text only]", self.kind)
+    /// An image, as it stands in a message until the model is known.
+    fn take_image(&mut self, at: &str) -> String {
+        let (url, source) =
+            (*self.image_url.take().unwrap_or_default(), *self.source.take().unwrap_or_default());
+        let url = [&url, &url["url"], &source["url"]].into_iter().find_map(Value::as_str);
+        match source["data"].as_str() {
+            Some(data) => crate::images::mark(&self.kind, at, &["data:;base64,", data]),
+            None => crate::images::mark(&self.kind, at, url.as_slice()),
+        }
     }
 
     /// `None` if the model cannot read the block.
@@ -219,6 +232,7 @@ impl Block {
             }
             "refusal" => self.refusal.take().ok_or_else(|| missing("refusal"))?,
             "document" | "search_result" => return self.take_document(at, ignored),
+            "image" | "image_url" | "input_image" => self.take_image(at),
             "file" | "input_file" => return Ok(self.take_text_file()),
             "compaction" => {
                 self.take_document(at, ignored)?.map(|text| text + "\n\n").unwrap_or_default()

@@ -263,6 +263,7 @@ impl From<Refusal> for ApiError {
             }
             Refusal::TooSlow(_) => (Kind::Busy, Some(1)),
             Refusal::NoTarget { .. } => (Kind::NoTarget, Some(1)),
+            Refusal::NotStarted(..) => (Kind::NoTarget, Some(10)),
             Refusal::Gone => (Kind::Lost, Some(1)),
             Refusal::TooLong { tokens, limit } => {
                 (Kind::TooLong { tokens, limit, more: false }, None)

@@ -24,6 +24,7 @@ mod error;
 mod explain;
 mod extensions;
 mod format;
+mod images;
 mod json;
 mod keeper;
 mod keys;

@@ -13,6 +13,13 @@ pub(crate) const BLOCKS_MAX: usize = 10_000;
 pub(crate) const TOOLS_MAX: usize = 2_048;
 /// Largest JSON schema of one tool in bytes, white space left out.
 pub(crate) const SCHEMA_BYTES_MAX: usize = 256 << 10;
+/// Most images of a request to a model that sees them, and most bytes and pixels of one.
+pub(crate) const IMAGES_MAX: usize = 256;
+pub(crate) const IMAGE_BYTES_MAX: usize = 20 << 20;
+pub(crate) const IMAGE_PIXELS_MAX: usize = 64_000_000;
+/// Most texts to embed or rerank in one request, as in OpenAI's API, and most bytes of its body.
+pub(crate) const INPUTS_MAX: usize = 2_048;
+pub(crate) const INPUTS_BYTES_MAX: usize = 4 << 20;
 
 /// Refuses more than `most`; `at` is the path of the list, `what` names its parts.
 pub(crate) fn at_most(at: &str, what: &str, found: usize, most: usize) -> Result<(), ApiError> {

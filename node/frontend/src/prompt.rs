@@ -14,6 +14,7 @@ use crate::ask::{Ask, Raw, SamplingAsk, ToolChoice};
 use crate::cluster::ServedModel;
 use crate::constraint;
 use crate::error::ApiError;
+use crate::images;
 use crate::markup::{Opening, scan};
 use crate::nvext::outcome::{Outcome, Verdict};
 use crate::prefill;
@@ -26,6 +27,7 @@ use model::{Message, RenderRequest, Tokenizer};
 use protocol::controls::ThinkingBudget;
 use protocol::hash::{ClientSalt, RoutingKey, Token};
 use protocol::id::{RequestId, TenantId};
+use protocol::image::Image;
 use protocol::prompt::{Limits, Prompt, Refusal, Sampling};
 use serde_json::Value;
 use session::Session;
@@ -69,6 +71,9 @@ struct Rendered {
 struct Read {
     opening: Opening,
     tokenised: Arc<Tokenised>,
+    images: Vec<Image>,
+    /// As the cache has it, which is with the placeholders of images.
+    cached: Weak<Tokenised>,
 }
 
 /// The prompt's tokens, generation prompt included.
@@ -103,7 +108,7 @@ pub(crate) fn tokenizer(served: &ServedModel) -> Result<&Tokenizer, ApiError> {
 
 /// The text of a conversation.
 pub(crate) fn conversation(ask: &Ask, served: &ServedModel) -> Result<String, ApiError> {
-    Ok(render(ask, served)?.text)
+    Ok(images::with_placeholders(render(ask, served)?.text, ask, served).0)
 }
 
 /// Renders and tokenises. Before tokenising, `look` may refuse the text, and `early` may refuse a
@@ -119,9 +124,10 @@ fn read(
 ) -> Result<Read, ApiError> {
     client.check()?;
     let tokenizer = served.model.tokenizer();
-    let (opening, tokenised) = match &ask.raw {
+    let (opening, tokenised, shown) = match &ask.raw {
         None => {
             let Rendered { text, opening } = render(ask, served)?;
+            let (text, shown) = images::with_placeholders(text, ask, served);
             client.check()?;
             look(&text)?;
             let large = text.len() > COUNTED_BYTES;
@@ -133,7 +139,7 @@ fn read(
                 }
                 _ => cache.read(&served.model, key, text, early)?,
             };
-            (opening, tokenised)
+            (opening, tokenised, shown)
         }
         Some(raw) => {
             if let Raw::Text(text) = raw
@@ -151,11 +157,16 @@ fn read(
             if tokens.is_empty() {
                 return Err(ApiError::field("prompt", "must not be empty"));
             }
-            (Opening::Plain, Arc::new(Tokenised::whole(key, tokens)))
+            (Opening::Plain, Arc::new(Tokenised::whole(key, tokens)), Vec::new())
         }
     };
     client.check()?;
-    Ok(Read { opening, tokenised })
+    let cached = Arc::downgrade(&tokenised);
+    if shown.is_empty() {
+        return Ok(Read { opening, tokenised, images: Vec::new(), cached });
+    }
+    let (expanded, images) = images::expand(&tokenised, &shown, served, key)?;
+    Ok(Read { opening, tokenised: Arc::new(expanded), images, cached })
 }
 
 /// Makes the prompt.
@@ -187,8 +198,17 @@ pub(crate) fn prepare(
         let counted = if more.keep_tokens.is_some() { below / truncate::CUT_TIMES } else { below };
         fits(served, counted as usize).map(|_| ()).map_err(refused)
     };
-    let Read { opening, tokenised } = read(ask, served, key, cache, client, |_| Ok(()), early)?;
-    let tokenised = truncate::tokens(ask, served, key, tokenised);
+    let Read { opening, tokenised, images, cached } =
+        read(ask, served, key, cache, client, |_| Ok(()), early)?;
+    let (whole, tokenised) =
+        (tokenised.tokens.len(), truncate::tokens(ask, served, key, tokenised));
+    let is_cut = tokenised.tokens.len() < whole;
+    if is_cut && !images.is_empty() {
+        return Err(ApiError::field(
+            "truncate_prompt_tokens",
+            "a prompt with images cannot be cut; shorten it",
+        ));
+    }
     let length = fits(served, tokenised.tokens.len())?;
     let room = served.context - length;
     let asked = ask.max_tokens.unwrap_or(u32::MAX);
@@ -248,6 +268,7 @@ pub(crate) fn prepare(
         let why = || Verdict::Clipped("ids beyond the model's vocabulary were left out".into());
         outcomes.extend(lost.iter().filter(|it| it.1).map(|it| Outcome::new(it.0, why())));
     }
+    controls.options.images = images;
     controls.options.min_tokens = controls.options.min_tokens.min(limit);
     let ends = served.model.stop_tokens().iter().filter(|_| !controls.options.ignore_eos);
     let further = more.stop_tokens.iter().filter(|it| is_known(it) && !served.model.is_stand_in());
@@ -266,7 +287,13 @@ pub(crate) fn prepare(
         constraint,
         hints,
     };
-    Ok(Prepared { prompt, shape, outcomes, budget, tokenised: Arc::downgrade(&tokenised) })
+    Ok(Prepared {
+        prompt,
+        shape,
+        outcomes,
+        budget,
+        tokenised: if is_cut { Weak::new() } else { cached },
+    })
 }
 
 /// The limit for reasoning behind a prompt that ends in `text`, or why it cannot be enforced.

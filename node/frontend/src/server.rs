@@ -3,12 +3,15 @@
 mod body;
 mod choices;
 mod kept;
+mod layouts;
 mod missed;
 mod models;
 mod openapi;
+mod pooling;
 mod prefetch;
 mod quota;
 pub(crate) mod speech;
+mod task;
 mod tokens;
 mod unknown;
 
@@ -46,6 +49,7 @@ use protocol::site::Home;
 use protocol::trust::UnixTime;
 use serde_json::{Value, json};
 use speech::{Endpoint, Speech, Style};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -105,6 +109,7 @@ struct App {
     bodies: Bodies,
     remembered: Remembered,
     misses: Misses,
+    layouts: layouts::Layouts,
     /// Prefills ahead of the next turn.
     ahead: Arc<Semaphore>,
     /// Bodies under way.
@@ -127,6 +132,7 @@ pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axu
         bodies: Bodies::new(limits.cache_bytes / 4),
         remembered: keeper::remembered(REMEMBERED),
         misses: Misses::new(),
+        layouts: layouts::cache(),
         ahead: Arc::new(Semaphore::new(ahead::AT_ONCE)),
         receiving: body::Room::new(&limits),
         preparing: Arc::new(Semaphore::new(cores)),
@@ -166,6 +172,8 @@ fn routes() -> Vec<(&'static str, MethodRouter<Arc<App>>)> {
         ("/v1/models/{*id}", get(models::one)),
         ("/v1/chat/completions", post(chat)),
         ("/v1/completions", post(completions)),
+        ("/v1/embeddings", post(pooling::embed)),
+        ("/v1/rerank", post(pooling::rerank)),
         ("/v1/responses", post(responses)),
         ("/v1/responses/compact", post(compact)),
         ("/v1/responses/input_tokens", post(tokens::count_responses)),
@@ -245,6 +253,14 @@ async fn serve(
     finish(&id, response)
 }
 
+/// A request that is read, and whose model is known.
+struct Resolved {
+    ask: Ask,
+    style: Style,
+    served: ServedModel,
+    key: RoutingKey,
+}
+
 /// A request that is read, rendered, tokenised and hashed.
 #[derive(Clone)]
 struct Ready {
@@ -263,19 +279,8 @@ pub(crate) fn resolve(
     caller: &Caller,
 ) -> Result<(ServedModel, RoutingKey), ApiError> {
     ask.apply_dynamo_fields()?;
-    let models = caller.visible(cluster.models());
-    let served = match &ask.model {
-        Some(name) => models::find(&models, name),
-        None => models.first().filter(|_| models.len() == 1),
-    };
-    let Some(served) = served.cloned() else {
-        let names: Vec<String> = models.iter().map(|m| m.name.clone()).collect();
-        let asked = ask.model.as_deref().unwrap_or_default();
-        if cluster.awaits(ask.model.as_deref()) {
-            return Err(ApiError::awaited(asked, &names));
-        }
-        return Err(ApiError::no_model(asked, &names));
-    };
+    let served = models::choose(cluster, caller, ask.model.as_deref(), false)?;
+    crate::images::read(ask, &served)?;
     let salt = ask.nvext.cache_salt.as_deref().map(ClientSalt::of);
     let Some(key) = cluster.routing_key(&served, &caller.id, salt.as_ref()) else {
         return Err(Refusal::NoTarget { model: served.name }.into());
@@ -348,6 +353,40 @@ impl App {
         })
     }
 
+    /// Reads a request of so many bytes, finds its model and the layouts of its images, shortens its history if it
+    /// asks for that, and gives it to `then`.
+    async fn resolved<T: Send + 'static>(
+        self: &Arc<Self>,
+        bytes: usize,
+        caller: &Arc<Caller>,
+        read: impl FnOnce() -> Result<(Ask, Style), ApiError> + Send + 'static,
+        then: impl FnOnce(&App, Resolved, &Client) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (app, later, sender) = (self.clone(), self.clone(), caller.clone());
+        let then = move |mut it: Resolved, client: &Client| {
+            if it.ask.truncates {
+                prompt::truncate::history(&mut it.ask, &it.served, &it.key, &later.cache, client);
+            }
+            then(&later, it, client)
+        };
+        let first = move |client: &Client| {
+            let (mut ask, style) = read()?;
+            let (served, key) = app.resolve(&mut ask, &sender)?;
+            let resolved = Resolved { ask, style, served, key };
+            Ok(match resolved.ask.images.is_empty() {
+                true => ControlFlow::Break(then(resolved, client)?),
+                false => ControlFlow::Continue((resolved, then)),
+            })
+        };
+        match self.prepared(bytes, first).await? {
+            ControlFlow::Break(done) => Ok(done),
+            ControlFlow::Continue((mut resolved, then)) => {
+                self.find_layouts(&mut resolved.ask, &resolved.served, caller).await?;
+                self.prepared(bytes, move |client| then(resolved, client)).await
+            }
+        }
+    }
+
     /// What a body names of kept responses; the body comes back.
     async fn wanted(&self, endpoint: Endpoint, body: Bytes) -> Result<(Wanted, Bytes), ApiError> {
         if !endpoint.names_kept(&body) {
@@ -379,29 +418,22 @@ impl App {
         };
         let (app, caller, hints) = (self.clone(), tenant.clone(), Headers::of(headers));
         let bytes = body.len().saturating_add(recalled.bytes());
-        let mut ready = self
-            .prepared(bytes, move |client| {
-                let seal = || app.seal(&who.tenant);
-                let volatile = &app.limits.volatile_lines;
-                let (mut ask, style) =
-                    endpoint.read_on(&body, &app.bodies, &who.tenant, seal, recalled, volatile)?;
-                hints.apply(&mut ask);
-                prefill::checked(&ask, endpoint.dialect())?;
-                let (served, key) = app.resolve(&mut ask, &caller)?;
-                if ask.truncates {
-                    prompt::truncate::history(&mut ask, &served, &key, &app.cache, client);
-                }
-                let prepared = prompt::prepare(&ask, who, &served, &key, &app.cache, client)?;
-                Ok(Ready { ask, style, served, key, prepared })
-            })
-            .await?;
+        let read = move || {
+            let (seal, volatile) = (|| app.seal(&caller.id), &app.limits.volatile_lines);
+            let (mut ask, style) =
+                endpoint.read_on(&body, &app.bodies, &caller.id, seal, recalled, volatile)?;
+            hints.apply(&mut ask);
+            prefill::checked(&ask, endpoint.dialect())?;
+            Ok((ask, style))
+        };
+        let prepare = move |app: &App, Resolved { ask, style, served, key }, client: &Client| {
+            let prepared = prompt::prepare(&ask, who, &served, &key, &app.cache, client)?;
+            Ok(Ready { ask, style, served, key, prepared })
+        };
+        let mut ready = self.resolved(bytes, &tenant, read, prepare).await?;
         drop(held);
         self.settle(&mut ready).await?;
-        tenant.charge(ready.prepared.shape.prompt_tokens)?;
-        if tenant.quotas != [None; 4] {
-            *counted = self.cluster.count(&tenant.id, tenant.quotas);
-            quota::check(&counted.standings)?;
-        }
+        self.charge(&tenant, ready.prepared.shape.prompt_tokens, counted)?;
         tracing::debug!(
             request = %id,
             model = ready.served.name,
@@ -429,6 +461,15 @@ impl App {
             self.answer(id, ready, keeper.clone(), payer.clone(), arrived)
         });
         choices::merge(futures::future::try_join_all(answers).await?, ready.ask.stream).await
+    }
+
+    /// Counts a request of so many prompt tokens against its tenant's limits.
+    fn charge(&self, caller: &Caller, tokens: u32, counted: &mut Counted) -> Result<(), ApiError> {
+        caller.charge(tokens)?;
+        if caller.quotas != [None; 4] {
+            *counted = self.cluster.count(&caller.id, caller.quotas);
+        }
+        quota::check(&counted.standings)
     }
 
     /// Makes sure that the answer's constraint can be enforced, before anything is placed. A hostile

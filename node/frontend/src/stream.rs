@@ -205,6 +205,7 @@ impl Translator {
             StreamItem::Failed(refusal) => Step::Failed(refusal),
             StreamItem::Resumed(_)
             | StreamItem::Ignored(_)
+            | StreamItem::Output(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => Step::More,

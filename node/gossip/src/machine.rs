@@ -192,7 +192,10 @@ impl Gossip {
     }
 
     fn report(&mut self, now: Time, report: Report, out: &mut Vec<Out>) {
-        let urgent = report.draining != self.report.draining;
+        // Requests wait for an engine that starts on demand.
+        let has_standby = self.config.profile.as_ref().is_some_and(|it| !it.standby.is_empty());
+        let urgent = report.draining != self.report.draining
+            || has_standby && report.engines.len() != self.report.engines.len();
         self.own.set_forms(report.engines.iter().map(|it| (it.storage, it.block_tokens)));
         self.report = report;
         out.push(Out::Member(Box::new(self.own_view())));
@@ -267,7 +270,9 @@ impl Gossip {
             Direct::WantBuckets(wanted) => self.serve_buckets(now, from, wanted, out),
             Direct::Buckets(part) => self.buckets(now, from, *part, out),
             Direct::Level(level) => self.hear_level(&from, level, out),
-            Direct::Profile(profile) => self.hear_profile(&from, *profile, out),
+            Direct::Profile(profile) | Direct::WholeProfile(profile) => {
+                self.hear_profile(&from, *profile, out);
+            }
             Direct::Placed(placed) => self.hear_placed(from, placed, out),
             Direct::Suspects(suspicions) => self.suspected(now, from, suspicions, out),
             Direct::Probe { nonce } => self.probed(from, nonce, out),

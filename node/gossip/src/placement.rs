@@ -82,9 +82,11 @@ impl Gossip {
 
     pub(crate) fn tell_profile(&self, to: &NodeId, out: &mut Vec<Out>) {
         if let Some(profile) = &self.config.profile
-            && self.members.get(to).is_some_and(listens)
+            && let Some(member) = self.members.get(to).filter(|it| listens(it))
         {
-            out.push(Out::Direct { to: *to, frame: Direct::Profile(Box::new(profile.clone())) });
+            let is_whole = !profile.standby.is_empty() && member.version > Some(SINCE);
+            let frame = if is_whole { Direct::WholeProfile } else { Direct::Profile };
+            out.push(Out::Direct { to: *to, frame: frame(Box::new(profile.clone())) });
         }
     }
 

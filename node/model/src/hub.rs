@@ -11,6 +11,8 @@ mod cache;
 // The `hf-hub` crate (1.0) is not used: it adds 55 packages instead of 4, restarts interrupted
 // downloads, checks no digest and ignores `HF_HUB_OFFLINE`.
 mod fetch;
+mod import;
+mod listing;
 mod progress;
 #[cfg(test)]
 mod tests;
@@ -23,17 +25,20 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 pub use fetch::tls;
+pub use import::{Draft, Import};
+pub use listing::Listing;
 
 /// How a name is written, for messages.
 pub const SYNTAX: &str = "org/name, org/name@revision or org/name:FILE.gguf";
 /// Small files of a folder that are read when they are there.
-const SMALL: [&str; 9] = [
+const SMALL: [&str; 10] = [
     "config.json",
     "tokenizer.json",
     "tiktoken.model",
     "generation_config.json",
     "tokenizer_config.json",
     "special_tokens_map.json",
+    "modules.json",
     "chat_template.jinja",
     "chat_template.json",
     "additional_chat_templates/tool_use.jinja",
@@ -116,6 +121,30 @@ impl Name {
         }
         let (repo, revision) = (repo.to_owned(), revision.to_owned());
         Some(Self { repo, revision, file: file.map(str::to_owned), weights: true })
+    }
+}
+
+impl Name {
+    /// Whether its revision is a commit, and so never changes.
+    pub fn is_pinned(&self) -> bool {
+        cache::is_commit(&self.revision)
+    }
+
+    /// The same at another revision.
+    pub fn at(&self, revision: &str) -> Self {
+        Self { revision: revision.to_owned(), ..self.clone() }
+    }
+
+    /// Whether it stands for a member's own folder or file, which no hub has.
+    pub fn is_local(&self) -> bool {
+        self.repo.split('/').next() == Some(listing::LOCAL)
+    }
+}
+
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}@{}", self.repo, self.revision)?;
+        self.file.iter().try_for_each(|file| write!(f, ":{file}"))
     }
 }
 
@@ -224,7 +253,7 @@ async fn fetched(hub: &Client, cache: &Cache, name: &Name) -> Result<PathBuf, Tr
         }
         let sizes = wanted.iter().filter_map(|file| file.size);
         let bytes = sizes.fold(0, u64::saturating_add);
-        cache.has_room(&wanted).map_err(Trouble::Final)?;
+        cache.has_room(wanted.iter().map(|file| cache.missing(file))).map_err(Trouble::Final)?;
         if bytes > 1 << 20 {
             tracing::info!(model = name.repo, mb = bytes / 1_000_000, into = %cache, "downloading");
         }

@@ -18,10 +18,12 @@ mod gguf;
 mod grammar;
 pub mod hub;
 mod model;
+mod pooling;
 mod processor;
 mod template;
 mod text;
 mod tokenizer;
+mod vision;
 mod weights;
 
 pub use config::{Arch, ModelConfig, RopeScaling};
@@ -32,6 +34,7 @@ pub use folder::without_bom;
 pub use gguf::split::SplitName;
 pub use grammar::{Grammar, GrammarError, Grammars, Guide, Mask, SCHEMA_DEPTH_MAX};
 pub use model::{Model, OpenOptions};
+pub use pooling::looks_like_pooling;
 pub use processor::Processor;
 pub use template::{
     AsMessage, ChatTemplate, Date, Message, RenderRequest, Shape, TOOL_CALL, TOOL_RESPONSE,

@@ -127,6 +127,11 @@ impl ChatTemplate {
         &self.specials
     }
 
+    /// One of them.
+    pub(crate) fn special(&self, name: &str) -> Option<&str> {
+        self.specials.iter().find(|(known, _)| known == name).map(|(_, text)| text.as_str())
+    }
+
     /// Whether the template renders tool definitions by itself.
     pub fn renders_tools(&self) -> bool {
         self.skills.tools
@@ -189,7 +194,7 @@ impl ChatTemplate {
     }
 
     /// The template applied to exactly these messages and tools.
-    fn render_raw(
+    pub(crate) fn render_raw(
         &self,
         messages: &[serde_json::Value],
         tools: &[serde_json::Value],

@@ -25,6 +25,8 @@ pub struct ModelText {
     tokenizer_file: Option<Arc<[u8]>>,
     routing: RoutingNamespace,
     context: Option<u32>,
+    /// Of a model that sees images.
+    pub(crate) image_token: Option<Token>,
     warnings: Vec<String>,
 }
 
@@ -47,11 +49,14 @@ impl ModelText {
     /// # Errors
     /// What is wrong with the tokenizer, the template or the configuration files.
     pub fn open(path: &Path, served_name: &str, options: &OpenOptions) -> Result<Self, ModelError> {
-        let parts = match gguf_at(path)? {
-            Some(file) => Parts::gguf(&file, &split::open(&file)?.1)?,
-            None => Parts::folder(Folder::read(path)?)?,
+        let (image_token, parts) = match gguf_at(path)? {
+            Some(file) => (None, Parts::gguf(&file, &split::open(&file)?.1)?),
+            None => {
+                let folder = Folder::read(path)?;
+                (crate::vision::image_token(&folder.config), Parts::folder(folder)?)
+            }
         };
-        parts.named(path, served_name, options)
+        Ok(Self { image_token, ..parts.named(path, served_name, options)? })
     }
 
     /// The same with the chat template that its server uses. Its prefixes keep their names.
@@ -59,7 +64,16 @@ impl ModelText {
     /// # Errors
     /// The template does not compile.
     pub fn with_template(self, source: &str, options: &OpenOptions) -> Result<Self, String> {
-        let (source, specials) = (Some(source), self.template().specials().to_vec());
+        let specials = self.template().specials().to_vec();
+        self.recompiled(Some(source), specials, options)
+    }
+
+    pub(crate) fn recompiled(
+        self,
+        source: Option<&str>,
+        specials: Vec<(String, String)>,
+        options: &OpenOptions,
+    ) -> Result<Self, String> {
         let template = ChatTemplate::compile(source, specials, options.day_for(source))?;
         let processor =
             Processor::new(self.tokenizer().clone(), template, self.stop_tokens().to_vec());
@@ -226,6 +240,7 @@ impl Parts {
                 hash_version: HASH_VERSION,
             },
             context: self.context,
+            image_token: None,
             warnings: self.warnings,
         })
     }

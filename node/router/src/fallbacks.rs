@@ -4,12 +4,12 @@ use crate::{Loads, Placement};
 use protocol::constraint::Constraint;
 use protocol::id::NodeId;
 use protocol::prompt::{Prompt, Refusal};
-use protocol::wire::handshake::{VERSION_6, VERSION_MIN};
+use protocol::wire::handshake::{VERSION, VERSION_6, VERSION_MIN};
 
 /// Calls `place` with the nodes to leave out, which always include `avoid`, until it succeeds.
 ///
 /// The `fallbacks` come after all others. The last resort is a node too old for the prompt's controls,
-/// which are then removed. A LoRA adapter or a constraint is never removed: that would be another answer.
+/// which are then removed. An adapter, a constraint or an image is never removed: that would be another answer.
 pub fn place_with_fallbacks(
     loads: &Loads,
     prompt: &mut Prompt,
@@ -23,6 +23,7 @@ pub fn place_with_fallbacks(
     };
     let oldest = prompt.constraint.as_ref().map_or(VERSION_MIN, Constraint::version);
     let oldest = if prompt.controls.lora.is_some() { oldest.max(VERSION_6) } else { oldest };
+    let oldest = if prompt.controls.options.are_essential() { VERSION } else { oldest };
     let mut version = prompt.controls.version().max(oldest);
     loop {
         let older = if version > VERSION_MIN { loads.older_than(version) } else { Vec::new() };
@@ -30,7 +31,7 @@ pub fn place_with_fallbacks(
             Err(_) if version > oldest => version -= 1,
             Err(_) if version > VERSION_6 && without(avoid).is_ok() => {
                 let why = "the nodes that serve this model run an older release, which enforces only \
-                           JSON; upgrade them";
+                           JSON and takes no images; upgrade them";
                 return Err(Refusal::Unsupported(why.into()));
             }
             placed => return placed.inspect(|_| prompt.controls.reduce_to(version)),

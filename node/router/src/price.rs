@@ -1,6 +1,7 @@
 //! The first step of a placement: each engine that could serve a prompt gets its best plan and cost.
 
 mod needs;
+mod standby;
 #[cfg(test)]
 mod tests;
 

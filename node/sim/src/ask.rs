@@ -142,6 +142,7 @@ impl World {
                     let attempt = self.asking(h, id).and_then(|asking| asking.prefill.take());
                     self.cancel(h, attempt);
                 }
+                (Out::Wake(target), _) => self.wake(h, target),
                 (Out::Announce(placed), _) if self.version(h) >= VERSION_6 => {
                     self.mail(h, Mail::Gossip(Box::new(gossip::In::Placed(placed))));
                 }

@@ -61,6 +61,7 @@ pub(crate) struct Figures {
     pub(crate) broken: u64,
     pub(crate) banned: u64,
     pub(crate) drains: u64,
+    pub(crate) engine_starts: u64,
     pub(crate) verified: u64,
     pub(crate) corrupt: u64,
     pub(crate) crashes: u64,

@@ -286,6 +286,7 @@ impl World {
             }
             StreamItem::Resumed(_)
             | StreamItem::Ignored(_)
+            | StreamItem::Output(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => return,

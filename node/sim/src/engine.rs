@@ -12,6 +12,7 @@ use protocol::machine::Machine;
 use protocol::op::EngineEvent;
 use protocol::time::Span;
 use wiring::request::run;
+use wiring::standby;
 
 impl World {
     /// Puts something into the inbox of an engine's present process.
@@ -87,10 +88,14 @@ impl World {
         let now = self.now;
         let Some(live) = self.live(h) else { return };
         let Some(found) = live.engines.get_mut(&engine) else { return };
-        if found.life == life {
+        if found.life == life && found.order != Some(standby::Out::Stop) {
             (found.alive, found.up_since) = (true, now);
             found.load = found.machine.load();
+            let was_ordered = found.order.take().is_some();
             self.mail(h, Mail::Store(Box::new(kvstore::In::EngineUp(engine))));
+            if was_ordered {
+                self.standby_in(h, engine, standby::In::Started);
+            }
         }
     }
 
@@ -153,6 +158,10 @@ impl World {
             let load = live.admission.stats().add_to(engine.load);
             engine.machine.config().spec.report(BlobDigest([0; 32]), load)
         };
-        live.engines.values().filter(|engine| engine.alive).map(report).collect()
+        live.engines
+            .values()
+            .filter(|engine| engine.alive && engine.order.is_none())
+            .map(report)
+            .collect()
     }
 }

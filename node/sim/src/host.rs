@@ -22,7 +22,7 @@ use protocol::wire::handshake::{VERSION, VERSION_6, VERSION_MIN};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wiring::request::Context;
-use wiring::{Backoff, Connections};
+use wiring::{Backoff, Connections, standby};
 
 /// Name of the model that every engine serves.
 pub(crate) const MODEL: &str = "sim";
@@ -63,6 +63,8 @@ pub(crate) struct EngineBox {
     pub(crate) life: u32,
     pub(crate) up_since: Time,
     pub(crate) backoff: Backoff,
+    /// The last order for an engine that runs on demand, until it runs.
+    pub(crate) order: Option<standby::Out>,
 }
 
 /// What a node measured of the way to another.
@@ -86,6 +88,7 @@ pub(crate) struct Live {
     pub(crate) tables: Option<crate::tables::Running>,
     pub(crate) admission: router::admission::Queue,
     pub(crate) engines: BTreeMap<EngineId, EngineBox>,
+    pub(crate) standby: standby::Scheduler,
     pub(crate) dram: Dram,
     /// No message is handled by a part before this.
     pub(crate) mail_at: BTreeMap<Part, Time>,
@@ -283,8 +286,10 @@ pub(crate) fn boot(
         let machine = config.engine().map_err(|error| wrong(&error))?;
         let load = machine.load();
         let (up_since, backoff) = (now, Backoff::default());
-        engines
-            .insert(*engine, EngineBox { machine, load, alive: true, life: 0, up_since, backoff });
+        engines.insert(
+            *engine,
+            EngineBox { machine, load, alive: true, life: 0, up_since, backoff, order: None },
+        );
     }
     let buggify = c.buggify.then_some(seed);
     let store = kvstore::Store::new(kvstore::Config {
@@ -331,6 +336,7 @@ pub(crate) fn boot(
         tables: None,
         admission,
         engines,
+        standby: crate::standby::scheduler(c, now),
         dram: Dram::new(c.dram_slots, c.block_bytes),
         mail_at: BTreeMap::new(),
         ticks: BTreeMap::new(),

@@ -40,6 +40,7 @@ mod samples;
 mod scenario;
 mod settle;
 mod shrink;
+mod standby;
 mod tables;
 mod topic;
 mod trace;

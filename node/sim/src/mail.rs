@@ -124,6 +124,8 @@ pub(crate) enum Timer {
     Report,
     /// Somebody looks at the wall clock.
     Wall,
+    /// A request waits for this engine on standby.
+    Wake(EngineId),
     /// The deadline of a drain.
     Drain,
 }

@@ -72,6 +72,7 @@ fn figures(world: &World) -> BTreeMap<String, f64> {
         ("blocks_corrupt", f.corrupt),
         ("crashes", f.crashes),
         ("engine_deaths", f.engine_deaths),
+        ("engine_starts", f.engine_starts),
         ("freezes", f.freezes),
         ("cuts", f.cuts),
         ("twins_stopped", f.twins_stopped),

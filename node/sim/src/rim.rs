@@ -170,6 +170,7 @@ impl World {
             Direct::Sketch(_)
             | Direct::Summaries(_)
             | Direct::SummariesDigest(_)
+            | Direct::WholeProfile(_)
             | Direct::Heads(_) => 7,
             _ => 5,
         };

@@ -37,7 +37,7 @@ pub(crate) enum Sink {
 /// An attempt on its serving node.
 #[derive(Debug)]
 pub(crate) struct Running {
-    run: Run,
+    pub(crate) run: Run,
     sink: Sink,
     arrived: Time,
     /// The lease of its job, once the engine has that.

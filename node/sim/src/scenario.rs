@@ -47,6 +47,10 @@ pub struct Cluster {
     pub engines: u16,
     /// Roles of the first nodes' engines; the others have `auto` (none).
     pub roles: Vec<Role>,
+    /// An engine stops after so many milliseconds without a request; 0 is never (0).
+    pub idle_ms: u64,
+    /// Milliseconds that it then takes to start (500).
+    pub start_ms: u64,
     /// Tokens per block, a multiple of 16 (64).
     pub block_tokens: u32,
     /// The engines go on only from checkpoints.
@@ -208,6 +212,8 @@ impl Default for Cluster {
         Self {
             engines: 1,
             roles: Vec::new(),
+            idle_ms: 0,
+            start_ms: 500,
             block_tokens: 64,
             hybrid: false,
             block_bytes: 256,

@@ -181,6 +181,7 @@ impl World {
 
     /// Tells the gossip machine what the next heartbeat says; and the router what the ways measure.
     pub(crate) fn report(&mut self, h: usize) {
+        self.look_at_standby(h);
         let engines = self.engine_reports(h);
         let Some(live) = self.live(h) else { return };
         let mut blocks = [0; 3];

@@ -294,6 +294,7 @@ impl World {
             Timer::Unfetched(op) => self.fetch_lost(h, op),
             Timer::Unanswered(node, number) => self.call_ends(h, node, number, None),
             Timer::EngineUp(engine, life) => self.engine_up(h, engine, life),
+            Timer::Wake(engine) => self.standby_in(h, engine, wiring::standby::In::Wake),
             Timer::Revive => self.open_disk(h),
             Timer::Report => self.report(h),
             Timer::Drain => self.advance_drain(h, false),

@@ -54,7 +54,9 @@ impl State {
             (self.peers.clone(), requests.tables.clone(), local.clock.instant(op.deadline));
         let context = local.context.clone();
         let admits = move |claims: &[_]| context.may_hold_block(&context.me, claims);
+        let transfer = self.services.weights.kv_transfer();
         self.fetches.start(op, admits, move |op, progress| async move {
+            let _transfer = transfer;
             let Some(pool) = pool else { return };
             if let Some(bucket) = bucket {
                 return bucket.fetch(&op, &pool, deadline, &progress).await;

@@ -2,6 +2,7 @@
 
 use crate::actors::records::RecordsRef;
 use crate::admin::types::{self, Status};
+use crate::engines::standby::OnDemand;
 use crate::engines::table::{Phase, Supervised};
 use crate::outdated::Outdated;
 use crate::requests::attempt::Local;
@@ -10,6 +11,7 @@ use audit::Audit;
 use axum::Json;
 use axum::extract::State;
 use protocol::event::{EngineReport, MemberState, MemberView, Peering};
+use protocol::plan::{Standby, StandbyState};
 use protocol::state::RecordKind;
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
 use std::sync::Arc;
@@ -101,6 +103,13 @@ fn member(view: &MemberView, paths: &[PathStats], topology: &gossip::Topology) -
                 decode_ms: Some(load.decode_ms),
             },
         };
+    let standby = |Standby { report, state, start }: &Standby| types::Standby {
+        name: format!("{}/{}", report.kind, report.engine.0),
+        model: report.model.clone(),
+        state: standby_name(*state).into(),
+        start_ms: start.as_ms(),
+    };
+    let stopped = view.profile.standby.iter().filter(|it| it.state != StandbyState::Running);
     let [gpu, dram, nvme] = view.blocks;
     types::Member {
         id: view.node.to_string(),
@@ -122,18 +131,29 @@ fn member(view: &MemberView, paths: &[PathStats], topology: &gossip::Topology) -
         incarnation: view.incarnation.counter,
         path: paths.iter().find(|path| path.node == view.node).map(path),
         engines: view.engines.iter().map(engine).collect(),
+        standby: stopped.map(standby).collect(),
         blocks: types::BlockCounts { gpu, dram, nvme },
     }
 }
 
-fn engine(engine: &Supervised) -> types::Engine {
+fn standby_name(state: StandbyState) -> &'static str {
+    match state {
+        StandbyState::Running => "up",
+        StandbyState::Starting => "starting",
+        StandbyState::Stopped | StandbyState::Blocked => "standby",
+        StandbyState::Failed => "down",
+    }
+}
+
+fn engine(engine: &Supervised, on_demand: &OnDemand) -> types::Engine {
     let Supervised { instance, deaths, failure, .. } = engine;
     let details = instance.as_ref().and_then(|it| serde_json::from_value(it.engine.details()).ok());
     let (state, last_failure) = match &engine.phase {
         _ if engine.stop.is_cancelled() => ("stopping", None),
         Phase::Failed(error) => ("failed", Some(error.line())),
         _ if engine.is_loading() => ("loading", None),
-        _ => (if instance.is_some() { "up" } else { "down" }, failure.clone()),
+        _ if instance.is_some() => ("up", failure.clone()),
+        _ => (on_demand.state(engine.id).map_or("down", |it| standby_name(it.0)), failure.clone()),
     };
     let (name, state) = (engine.name(), state.into());
     types::Engine { name, state, deaths: *deaths, last_failure, ..details.unwrap_or_default() }
@@ -180,7 +200,8 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
              raise http.responses_mib or lower http.responses_h"
         )
     });
-    let Local { members, engines, context, pools, bucket, drain, .. } = &*sources.requests.local;
+    let Local { members, engines, on_demand, context, pools, bucket, drain, .. } =
+        &*sources.requests.local;
     let (paths, index, reach) =
         (sources.requests.transfer.paths(), context.index.stats(), members.reach.read().clone());
     let failures = bucket.iter().flat_map(|it| it.store.warnings()).chain(sources.audit.failure());
@@ -195,7 +216,8 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
     let nodes = members.views.read().values().map(|view| member(view, &paths, &topology)).collect();
     let jobs = sources.requests.jobs.list().into_iter();
     let all = engines.all();
-    let (failed_engines, engines) = all.values().map(engine).partition(|it| it.state == "failed");
+    let (failed_engines, engines) =
+        all.values().map(|it| engine(it, on_demand)).partition(|it| it.state == "failed");
     Json(Status {
         cluster: members.membership().cluster().to_string(),
         id: members.id.to_string(),

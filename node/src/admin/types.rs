@@ -82,7 +82,17 @@ responses! {
         incarnation: u64,
         path: Option<Path>,
         engines: Vec<MemberEngine>,
+        standby: Vec<Standby>,
         blocks: BlockCounts,
+    }
+
+    /// An engine that is not running and that a request for its model would start.
+    struct Standby {
+        name: String,
+        model: String,
+        state: String,
+        /// How long its last start took.
+        start_ms: f64,
     }
 
     /// How a member is reached from here.

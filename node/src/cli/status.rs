@@ -64,7 +64,8 @@ fn overview(status: &Status) -> Vec<String> {
         let engine = |MemberEngine { model, load, .. }: &MemberEngine| {
             format!("{model} ({} running, {} waiting)", load.running, load.waiting)
         };
-        let engines: Vec<_> = node.engines.iter().map(engine).collect();
+        let standby = node.standby.iter().map(|it| format!("{} ({})", it.model, it.state));
+        let engines: Vec<_> = node.engines.iter().map(engine).chain(standby).collect();
         vec![
             format!("{:.8}{}", node.id, if node.id == status.id { "*" } else { "" }),
             node.state.clone(),

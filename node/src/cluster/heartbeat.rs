@@ -5,15 +5,18 @@ use crate::actors::dispatch::Dispatcher;
 use crate::actors::messages::TransferMessage;
 use crate::blocks::pools::Pools;
 use crate::catalog::Catalog;
+use crate::cluster::members::Members;
 use crate::config::{LiveConfig, NodeConfig};
 use crate::drain::DrainState;
+use crate::engines::standby::OnDemand;
 use crate::engines::table::{Engines, Supervised};
 use protocol::card::BlobDigest;
 use protocol::event::EngineReport;
-use protocol::plan::{EngineProfile, Profile};
+use protocol::plan::{EngineProfile, Profile, Standby, StandbyState};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use wiring::Input;
+use wiring::{Input, standby};
 
 const REPORT_EVERY: Duration = Duration::from_millis(200);
 
@@ -21,6 +24,8 @@ pub(crate) struct Reporter {
     pub(crate) config: LiveConfig,
     pub(crate) pools: Arc<Pools>,
     pub(crate) engines: Arc<Engines>,
+    pub(crate) on_demand: Arc<OnDemand>,
+    pub(crate) members: Arc<Members>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) block_manager: BlockManagerRef,
     pub(crate) dispatcher: Arc<Dispatcher>,
@@ -32,6 +37,36 @@ impl Reporter {
         let running = self.engines.running().filter(|it| !it.is_stopping());
         let reports = running.map(|it| it.engine.spec().report(BlobDigest([0; 32]), it.load()));
         reports.flat_map(|report| self.catalog.reports(&report))
+    }
+
+    fn standby(&self) -> Vec<Standby> {
+        let offers = |Supervised { id, spec, stop, .. }: Supervised| {
+            let (state, start) = self.on_demand.state(id).filter(|_| !stop.is_cancelled())?;
+            let reports =
+                self.catalog.reports(&spec?.report(BlobDigest([0; 32]), Default::default()));
+            Some(reports.into_iter().map(move |report| Standby { report, state, start }))
+        };
+        self.engines.all().into_values().filter_map(offers).flatten().collect()
+    }
+
+    /// Tells the scheduler of the engines that run on demand what waits for them, here and in the site.
+    fn note_demand(&self) {
+        for Supervised { id, instance, .. } in self.engines.all().into_values() {
+            if instance.is_some_and(|it| {
+                it.was_used.swap(false, Ordering::Relaxed) || it.queue.stats().requests() > 0
+            }) {
+                self.on_demand.tell(id, standby::In::Used);
+            }
+            let is_next =
+                self.on_demand.state(id).is_some_and(|(state, _)| state != StandbyState::Running)
+                    && {
+                        let views = self.members.views.read();
+                        views
+                            .get(&self.members.id)
+                            .is_some_and(|own| standby::is_next(own, id, views.values()))
+                    };
+            self.on_demand.tell(id, standby::In::Next(is_next));
+        }
     }
 
     fn profile(&self) -> Profile {
@@ -51,6 +86,7 @@ impl Reporter {
             labels: labels.take(Profile::LIST_MAX).collect(),
             taints: taints.clone(),
             engines,
+            standby: self.standby(),
         }
     }
 
@@ -72,6 +108,7 @@ impl Reporter {
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             every.tick().await;
+            self.note_demand();
             self.report().await;
             self.dispatcher.to_transfer_agent(TransferMessage::ReportPaths);
         }

@@ -145,7 +145,9 @@ impl Config {
         let usage = |message: String, help: &str| Err(CliError::usage(message, help));
         self.placement.check()?;
         let (labels, taints) = (self.node.labels.clone(), self.node.taints.clone());
-        if !(protocol::plan::Profile { labels, taints, engines: Vec::new() }).fits() {
+        if !(protocol::plan::Profile { labels, taints, engines: Vec::new(), standby: Vec::new() })
+            .fits()
+        {
             return usage(
                 "node.labels or node.taints is too long".into(),
                 "give at most 64 of each, with at most 256 bytes",

@@ -5,6 +5,7 @@ use super::NodeArgs;
 use super::server::ServerSettings;
 use common::CliError;
 use engine::GuestKind;
+use protocol::time::Span;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -58,6 +59,10 @@ pub(crate) struct EngineConfig {
     pub(crate) aliases: Vec<String>,
     /// How the model writes reasoning and calls; empty finds out.
     pub(crate) format: String,
+    /// It stops after so many seconds without a request; 0 is never.
+    pub(crate) idle_s: u32,
+    /// Engines with the same one take turns.
+    pub(crate) group: String,
     /// Compute threads.
     pub(crate) threads: usize,
     /// Tokens the engine's KV pool holds.
@@ -82,6 +87,8 @@ impl Default for EngineConfig {
             served_name: String::new(),
             aliases: Vec::new(),
             format: String::new(),
+            idle_s: 0,
+            group: String::new(),
             threads: 1,
             kv_tokens: 6144,
             max_batch: 8,
@@ -144,7 +151,7 @@ impl EngineList {
                 .map_err(|why: String| CliError::usage(why, "give one of these to --engine"))?;
         }
         args.engine_url.iter().for_each(|url| engine.url.clone_from(url));
-        args.model.iter().for_each(|model| engine.model.clone_from(model));
+        args.model.iter().filter(|_| !args.mirror).for_each(|model| engine.model.clone_from(model));
         engine.server.args.extend_from_slice(&args.engine_args);
         Ok(())
     }
@@ -184,9 +191,22 @@ impl EngineConfig {
         self.kind == Kind::Mock
     }
 
+    /// `None` for an engine that always runs.
+    pub(crate) fn on_demand(&self) -> Option<wiring::standby::Settings> {
+        let idle = (self.idle_s > 0).then(|| Span::secs(self.idle_s.into()));
+        let group = Some(self.group.clone()).filter(|it| !it.is_empty());
+        (idle.is_some() || group.is_some()).then_some(wiring::standby::Settings { idle, group })
+    }
+
     fn check(&self) -> Result<(), CliError> {
         let usage = |message: String, help: &str| Err(CliError::usage(message, help));
         self.check_server()?;
+        if self.on_demand().is_some() && self.server_url()?.is_some() {
+            return usage(
+                "engine.idle_s and engine.group are for an engine that the node starts, and this one has a URL".into(),
+                "leave them out, or let the node start vLLM or SGLang",
+            );
+        }
         if let (false, Err(error)) =
             (self.format.is_empty(), self.format.parse::<frontend::Format>())
         {

@@ -77,6 +77,9 @@ pub(crate) struct NodeArgs {
     /// disk in another server). Use it once, when the original is gone.
     #[arg(long, conflicts_with = "new_identity")]
     pub(crate) moved: bool,
+    /// From `join`.
+    #[arg(skip)]
+    pub(crate) mirror: bool,
 }
 
 /// Options of `join`.
@@ -87,6 +90,10 @@ pub(crate) struct JoinArgs {
     /// File with the join token; without it the variable DYNAMO_JOIN_TOKEN, or a prompt.
     #[arg(long, value_name = "FILE", value_parser = path_argument())]
     pub(crate) token_file: Option<PathBuf>,
+    /// Serve what that member serves, with the same engine, model and block layout, and remember it. If it
+    /// has several models, --model names one.
+    #[arg(long)]
+    pub(crate) mirror: bool,
     /// Options of the node.
     #[command(flatten)]
     pub(crate) node: NodeArgs,

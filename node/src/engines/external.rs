@@ -46,8 +46,9 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
     let Context { id, settings: ref config, ref data_dir, stop, launcher: kept, clock } = context;
     let (place, text) = match config.server_url()? {
         Some(url) => (attached(config, url, data_dir)?, None),
-        None => child(config).map(|(place, text)| (place, Some(text)))?,
+        None => child(config)?,
     };
+    let is_child = matches!(place, Place::Child(_));
     let (given, stall) = (&config.server, Duration::from_secs(config.server.stall_s.into()));
     let launcher = Arc::new(Launcher::new(Settings {
         engine: id,
@@ -61,12 +62,15 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
     let _ = kept.set(launcher.clone());
     let mut opened = wait_for(launcher.open_first(), &stop)?;
     // A child is the same in every life, although its context may vary with the free memory.
-    let facts = text.is_none().then(|| opened.server.facts());
+    let facts = (!is_child).then(|| opened.server.facts());
     let name =
         if config.served_name.is_empty() { &opened.server.model } else { &config.served_name };
     let name = name.clone();
+    let mut notes = Vec::new();
     let (model, obstacle) = match server_model::read(config, &opened.server, &name, text)? {
-        Ok(model) => (Arc::new(model), None),
+        Ok(model) => {
+            (Arc::new(server_model::with_images(model, &opened.server, stall, &mut notes)?), None)
+        }
         Err(why) => (Arc::new(ModelText::stand_in(&name).map_err(CliError::bug)?), Some(why)),
     };
     obstacle.iter().for_each(|why| opened.pass_messages(why));
@@ -78,7 +82,7 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
             "set engine.server.context to the most tokens of prompt plus answer that it takes",
         )
     })?;
-    let note = match (given.context, told) {
+    notes.extend(match (given.context, told) {
         (0, 0) => Some(format!(
             "the server does not tell its context, so {context} tokens are assumed; set engine.server.context"
         )),
@@ -87,8 +91,8 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
             Some(format!("engine.server.context is above the server's {told} tokens; lower it"))
         }
         _ => None,
-    };
-    note.iter().for_each(|note| opened.server.lacks(note));
+    });
+    notes.iter().for_each(|note| opened.server.lacks(note));
     let server = &opened.server;
     let kv_tokens =
         choose([given.kv_tokens, server.kv_tokens]).unwrap_or(context.saturating_mul(CONTEXTS));
@@ -136,7 +140,7 @@ pub(crate) fn load(kind: GuestKind, context: Context) -> Result<Loaded, CliError
                 return Ok(None);
             }
             obstacle.iter().for_each(|why| opened.pass_messages(why));
-            note.iter().for_each(|note| opened.server.lacks(note));
+            notes.iter().for_each(|note| opened.server.lacks(note));
             let context = choose([opened.server.context]).map_or(context, |now| now.min(context));
             Ok(Some(guest(opened, &model, &GuestConfig { context, ..settings.clone() })))
         });
@@ -168,11 +172,13 @@ fn offers(
     [card.clone()].into_iter().chain(adapters).map(own).collect()
 }
 
-fn child(config: &EngineConfig) -> Result<(Place, ModelText), CliError> {
+fn child(config: &EngineConfig) -> Result<(Place, Option<ModelText>), CliError> {
     let models::ForChild { model, revision, name, text } = models::for_child(config)?;
     let given = config.server.clone();
     let (command, args, env, port) = (given.command, given.args, given.env, given.port);
-    let launch = Launch { http: client()?, command, model, revision, name, args, env, port };
+    let is_pooling = text.is_none();
+    let launch =
+        Launch { http: client()?, command, model, revision, name, is_pooling, args, env, port };
     Ok((Place::Child(launch), text))
 }
 

@@ -14,6 +14,7 @@ use crate::engines::tiers::Tiers;
 use crate::engines::{external, in_process, models};
 use crate::events::{Event, Events};
 use crate::jobs::Jobs;
+use crate::weights::Weights;
 use common::CliError;
 use parking_lot::Mutex;
 use protocol::event::MemberView;
@@ -28,6 +29,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wiring::Backoff;
 use wiring::reload::{Lineup, Plan};
+use wiring::standby::{In, Out};
 
 /// Polling interval while an engine is being removed.
 const DRAIN_POLL: Duration = Duration::from_millis(20);
@@ -43,6 +45,7 @@ pub(crate) struct Manager {
     pub(crate) reporter: Arc<Reporter>,
     pub(crate) members: Arc<Members>,
     pub(crate) tables: TablesRef,
+    pub(crate) weights: Arc<Weights>,
     pub(crate) events: Events,
     pub(crate) jobs: Jobs,
     pub(crate) clock: Clock,
@@ -121,16 +124,16 @@ impl Manager {
     }
 
     async fn run(self: Arc<Self>, context: Context) {
-        let Reporter { engines, catalog, block_manager, pools, .. } = &*self.reporter;
-        let (id, stop, launcher) = (context.id, context.stop.clone(), context.launcher.clone());
-        let stop_server =
-            async || futures::future::OptionFuture::from(launcher.get().map(|it| it.stop())).await;
+        let Reporter { engines, catalog, block_manager, pools, on_demand, .. } = &*self.reporter;
+        let (id, stop) = (context.id, context.stop.clone());
         match self.start(context).await {
             Ok(Some((models, started, starter))) => {
                 self.keep(models, started, starter, &stop).await;
             }
             Err(error) if !stop.is_cancelled() => {
-                stop_server().await;
+                self.stop_server(id).await;
+                on_demand.tell(id, In::Remove);
+                self.weights.withdraw(id);
                 engines.change(id, |engine| engine.phase = Phase::Failed(error));
                 // A node whose only engine does not start ends with that error.
                 if id.0 > 0 || engines.all().len() > 1 {
@@ -147,26 +150,42 @@ impl Manager {
         engines.down(id, None);
         block_manager.send(kvstore::In::Engine(id, EngineEvent::Died("it was removed".into())));
         // The catalog takes every engine in a view for another node's.
-        let is_offered = |view: &MemberView| view.engines.iter().any(|it| it.engine == id);
+        let is_offered = |view: &MemberView| view.offers().any(|it| it.engine == id);
         while self.members.view_of(&self.members.id, is_offered) == Some(true) {
             tokio::time::sleep(DRAIN_POLL).await;
         }
         catalog.remove(id, &self.members.views.read());
-        stop_server().await;
+        self.stop_server(id).await;
+        on_demand.tell(id, In::Remove);
+        self.weights.withdraw(id);
         engines.remove(id);
         tracing::info!(engine = id.0, "the engine is removed");
         tokio::time::sleep(LEND_FOR).await;
         self.balance().await;
     }
 
+    /// Returns when nothing is left of an engine's server, if the node started it.
+    async fn stop_server(&self, id: EngineId) {
+        let launcher =
+            self.reporter.engines.all().get(&id).and_then(|it| it.launcher.get().cloned());
+        if let Some(launcher) = launcher {
+            launcher.stop().await;
+        }
+    }
+
     /// `None` if the engine is removed while it loads.
     async fn start(
         &self,
-        context: Context,
+        mut context: Context,
     ) -> Result<Option<(Vec<Own>, Started, Starter)>, CliError> {
         let (stop, model) = (context.stop.clone(), models::wanted(&context.settings).to_owned());
         let load = async {
+            self.weights.provide(context.id, &mut context.settings).await?;
             self.reporter.engines.stopped().await;
+            if let Some(settings) = context.settings.on_demand() {
+                self.reporter.on_demand.tell(context.id, In::Add(settings));
+                self.reporter.on_demand.told(context.id, Out::Start).await;
+            }
             let load = move || match context.settings.kind {
                 Kind::Guest(kind) => external::load(kind, context),
                 _ => in_process::load(context),
@@ -196,33 +215,89 @@ impl Manager {
         starter: Starter,
         stop: &CancellationToken,
     ) {
-        let Reporter { engines, catalog, block_manager, pools, config, .. } = &*self.reporter;
+        let Reporter { engines, catalog, block_manager, pools, config, on_demand, .. } =
+            &*self.reporter;
         let (id, spec) = (started.engine.spec().engine, Arc::new(started.engine.spec().clone()));
         let left_out =
             catalog.add(models, config.load().engine.0.len(), &self.members.views.read());
         engines.change(id, |engine| (engine.spec, engine.left_out) = (Some(spec), left_out));
         engines.all()[&id].warnings(pools).for_each(|it| tracing::error!("{it}"));
+        self.weights.settle(id);
         let (mut next, mut backoff) = (Some(started), Backoff::default());
         while let Some(started) = next {
-            let (began, death) = (self.clock.now(), self.serve(started, stop));
+            let stopping = stop.child_token();
+            let (began, death) = (self.clock.now(), self.serve(started, &stopping));
+            on_demand.tell(id, In::Started);
             self.reporter.report().await;
-            let why = tokio::select! {
-                why = death => why,
-                () = self.drain(id, stop) => return,
+            let drained = async {
+                stop.run_until_cancelled(on_demand.told(id, Out::Stop)).await;
+                stopping.cancel();
+                self.drain(id).await;
             };
-            self.events.publish(Event::EngineDied { engine: id.0, reason: why.clone() });
-            engines.down(id, Some(why.clone()));
-            block_manager.send(kvstore::In::Engine(id, EngineEvent::Died(why)));
+            let why = tokio::select! {
+                why = death => Some(why),
+                () = drained => None,
+            };
+            match why.clone() {
+                Some(reason) => self.events.publish(Event::EngineDied { engine: id.0, reason }),
+                None if stop.is_cancelled() => return,
+                None => tracing::info!(engine = id.0, "the engine stops until it is needed"),
+            }
+            engines.down(id, why.clone());
+            let died = EngineEvent::Died(why.unwrap_or_else(|| "it was stopped".into()));
+            block_manager.send(kvstore::In::Engine(id, died));
             // Waits for the block manager, so no operation for the old engine reaches the new one.
             self.reporter.report().await;
             let wait = backoff.after(self.clock.now().since(began));
-            next = stop.run_until_cancelled(self.restart(id, &starter, wait)).await.flatten();
+            let again = async {
+                match on_demand.state(id) {
+                    Some(_) => Some(self.start_on_demand(id, &starter).await),
+                    None => self.restart(id, &starter, wait).await,
+                }
+            };
+            next = stop.run_until_cancelled(again).await.flatten();
         }
     }
 
-    /// Returns when an engine has been removed, and its requests have moved or ended or `node.drain_s` is over.
-    async fn drain(&self, id: EngineId, stop: &CancellationToken) {
-        stop.cancelled().await;
+    /// Frees all that an engine holds, and starts it when it is needed.
+    async fn start_on_demand(&self, id: EngineId, starter: &Starter) -> Started {
+        let Reporter { engines, block_manager, on_demand, .. } = &*self.reporter;
+        loop {
+            self.stop_server(id).await;
+            kernels::release_free_memory();
+            on_demand.tell(id, In::Stopped);
+            self.reporter.report().await;
+            on_demand.told(id, Out::Start).await;
+            tracing::info!(engine = id.0, "the engine is needed, and starts");
+            self.reporter.report().await;
+            let (starter, mut is_late) = (starter.clone(), false);
+            let give_up = async {
+                on_demand.told(id, Out::Stop).await;
+                is_late = true;
+                loop {
+                    self.stop_server(id).await;
+                    tokio::time::sleep(DRAIN_POLL).await;
+                }
+            };
+            let started = tokio::select! {
+                started = spawn_blocking(move || starter()) => started,
+                never = give_up => never,
+            };
+            let why = match started.map_err(CliError::bug).flatten() {
+                Ok(Some(started)) => {
+                    block_manager.send(kvstore::In::EngineUp(id));
+                    return started;
+                }
+                Err(error) if !is_late => error.line(),
+                _ => "it did not come up in ten times its usual time; see its log".into(),
+            };
+            tracing::warn!(engine = id.0, reason = why, "the engine did not start");
+            engines.down(id, Some(why));
+        }
+    }
+
+    /// Returns when the requests of an engine that stops have moved or ended, or `node.drain_s` is over.
+    async fn drain(&self, id: EngineId) {
         // Entry nodes move their streams when they see that the engine is no longer offered.
         self.reporter.report().await;
         let requests =
@@ -236,7 +311,7 @@ impl Manager {
         if tokio::time::timeout(within, drained).await.is_err() {
             tracing::warn!(
                 engine = id.0,
-                "removing the engine with {} unfinished requests",
+                "stopping the engine with {} unfinished requests",
                 requests()
             );
         }

@@ -2,6 +2,8 @@
 
 mod environment;
 
+pub(crate) use environment::hub;
+
 use crate::clock::Clock;
 use crate::config::{EngineConfig, LogConfig};
 use common::CliError;
@@ -41,15 +43,20 @@ fn is_default(name: &str) -> bool {
     [DEFAULT, DEFAULT_Q4_1].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
+pub(crate) fn default_name() -> hub::Name {
+    hub::Name::main(DEFAULT_REPO)
+}
+
 /// Where a model is to be found.
-pub(super) enum Source {
+#[derive(Clone)]
+pub(crate) enum Source {
     Path(PathBuf),
     Hub(hub::Name),
     Default,
 }
 
 /// Needs no network.
-pub(super) fn source(name: &str) -> Result<Source, CliError> {
+pub(crate) fn source(name: &str) -> Result<Source, CliError> {
     let path = expand(Path::new(name));
     if path.exists() {
         return Ok(Source::Path(path));
@@ -68,12 +75,12 @@ fn locate(name: &str, weights: bool) -> Result<(PathBuf, Option<hub::Name>), Cli
     let (mut name, is_default) = match source(name)? {
         Source::Path(path) => return Ok((path, None)),
         Source::Hub(name) => (name, false),
-        Source::Default => (hub::Name::main(DEFAULT_REPO), true),
+        Source::Default => (default_name(), true),
     };
     name.weights = weights;
-    // Once it is cached, the default model needs no network and does not change unasked.
-    let hub = environment::hub();
-    let cached = is_default.then(|| hub.cached(&name)).flatten();
+    // Once it is cached, the default model needs no network and does not change unasked. Nor does a commit.
+    let hub = hub();
+    let cached = (is_default || name.is_pinned()).then(|| hub.cached(&name)).flatten();
     Ok((cached.map_or_else(|| hub.get(&name), Ok)?, Some(name)))
 }
 
@@ -189,7 +196,8 @@ pub(crate) struct ForChild {
     pub(crate) model: String,
     pub(crate) revision: Option<String>,
     pub(crate) name: String,
-    pub(crate) text: ModelText,
+    /// `None` for a model that looks like one for embeddings or reranking.
+    pub(crate) text: Option<ModelText>,
 }
 
 /// Slow, like [`open`].
@@ -200,8 +208,16 @@ pub(crate) fn for_child(config: &EngineConfig) -> Result<ForChild, CliError> {
         ("", None) => ModelText::name_of(&path),
         (name, _) => name.to_owned(),
     };
-    let text = read_text(&path, on_hub.as_ref(), &name)?;
-    let (model, revision) = match on_hub.filter(|_| path.is_dir()) {
+    let text = (!model::looks_like_pooling(&path))
+        .then(|| read_text(&path, on_hub.as_ref(), &name))
+        .transpose()?;
+    // Given a folder, the engine does not look for the hub. But members pass no code on.
+    let has_code =
+        config.server.args.iter().any(|it| it.replace('_', "-") == "--trust-remote-code");
+    let is_whole = |it: &hub::Name| {
+        it.is_local() || it.is_pinned() && !has_code && hub().listing(it).is_some()
+    };
+    let (model, revision) = match on_hub.filter(|it| path.is_dir() && !is_whole(it)) {
         Some(on_hub) => (on_hub.repo, Some(on_hub.revision).filter(|it| it != "main")),
         None => (std::path::absolute(&path).unwrap_or(path).display().to_string(), None),
     };
@@ -227,7 +243,7 @@ pub(super) fn options() -> OpenOptions {
 
 fn unreadable(path: &Path, on_hub: Option<&hub::Name>, error: &ModelError) -> CliError {
     let help = on_hub.map_or("check --model".to_owned(), |name| {
-        let folder = environment::hub().folder(name);
+        let folder = hub().folder(name);
         format!("delete {} to download it again, or choose another --model", folder.display())
     });
     CliError::new(format!("{}: {error}", path.display()), help)
@@ -240,7 +256,7 @@ pub(crate) async fn pull(name: Option<String>) -> Result<(), CliError> {
         let name = name.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT);
         let (mut path, on_hub) = locate(name, true)?;
         if let Some(name) = &on_hub {
-            path = environment::hub().repair(name, path)?;
+            path = hub().repair(name, path)?;
         }
         read(&path, on_hub.as_ref()).map(|_| common::print::print(path.display()))
     });

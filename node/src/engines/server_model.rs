@@ -5,6 +5,7 @@ use crate::engines::models;
 use common::CliError;
 use engine::Server;
 use model::ModelText;
+use std::time::Duration;
 use tokio::runtime::Handle;
 
 const REMEDY: &str =
@@ -18,6 +19,9 @@ pub(super) fn read(
     name: &str,
     own: Option<ModelText>,
 ) -> Result<Result<ModelText, String>, CliError> {
+    if server.is_pooling() {
+        return ModelText::pooling(name, server.context).map(Ok).map_err(CliError::bug);
+    }
     // `--model` may only pick one of the server's models.
     let picks =
         server.model.strip_prefix(&config.model).is_some_and(|tag| ["", ":latest"].contains(&tag));
@@ -54,4 +58,20 @@ pub(super) fn read(
         models::format(config, &model).needs_control_tokens(model.tokenizer());
     let obstacle = Handle::current().block_on(server.obstacle(&model, needs_control_tokens));
     Ok(obstacle.map_or(Ok(model), |why| Err(why.into())))
+}
+
+/// Lets a model that sees images take them, or adds to `notes` why its server does not. Slow, and blocking.
+pub(super) fn with_images(
+    model: ModelText,
+    server: &Server,
+    within: Duration,
+    notes: &mut Vec<String>,
+) -> Result<ModelText, CliError> {
+    let Some(placeholder) = model.image_placeholder() else { return Ok(model) };
+    let tokens = model.tokenizer().encode(placeholder.trim(), false);
+    if let Err(why) = Handle::current().block_on(server.test_images(&tokens, within)) {
+        notes.push(format!("notes replace images, although the model sees them: {why}"));
+        return Ok(model);
+    }
+    model.with_images(placeholder, &models::options()).map_err(CliError::bug)
 }

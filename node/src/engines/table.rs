@@ -12,6 +12,7 @@ use protocol::id::EngineId;
 use protocol::op::{EngineSpec, LeaseId};
 use protocol::plan::Role;
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -25,6 +26,8 @@ pub(crate) struct EngineInstance {
     pub(crate) releases: mpsc::UnboundedSender<LeaseId>,
     /// The engine's last report; `None` until it has measured its speed.
     load: Mutex<Option<EngineLoad>>,
+    /// Set by each attempt, which may be over before anybody looks.
+    pub(crate) was_used: AtomicBool,
     death: OnceLock<String>,
     stopping: CancellationToken,
     ended: CancellationToken,
@@ -40,7 +43,7 @@ impl EngineInstance {
         stop: &CancellationToken,
     ) -> Self {
         let (load, death, ended) = (Mutex::default(), OnceLock::new(), stop.child_token());
-        Self { engine, queue, releases, load, death, stopping, ended }
+        Self { engine, queue, releases, load, was_used: false.into(), death, stopping, ended }
     }
 
     fn reported(&self) -> Option<EngineLoad> {

@@ -9,6 +9,7 @@ use crate::clock::Clock;
 use crate::cluster::members::Members;
 use crate::drain::DrainState;
 use crate::engines::queue::Ticket;
+use crate::engines::standby::OnDemand;
 use crate::engines::table::{EngineInstance, Engines};
 use engine::Job;
 use futures::future::BoxFuture;
@@ -33,6 +34,7 @@ pub(crate) struct Local {
     pub(crate) members: Arc<Members>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) engines: Arc<Engines>,
+    pub(crate) on_demand: Arc<OnDemand>,
     pub(crate) block_manager: BlockManagerRef,
     pub(crate) pools: Arc<Pools>,
     pub(crate) bucket: Option<Arc<Bucket>>,
@@ -92,6 +94,7 @@ impl Running {
     ) -> Result<Self, ServeAnswer> {
         let instance = local.engines.instance(request.placed.plan.prefill.engine);
         let instance = instance.ok_or(ServeAnswer::Refused(Refusal::Gone))?;
+        instance.was_used.store(true, std::sync::atomic::Ordering::Relaxed);
         let spec = instance.engine.spec();
         let (prompt, routing) =
             (&request.prompt, local.catalog.namespace_on(spec, &request.prompt.model));

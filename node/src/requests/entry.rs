@@ -8,6 +8,7 @@ use crate::config::LiveConfig;
 use crate::events::{Event, Events};
 use crate::jobs::Jobs;
 use crate::requests::attempt::{Local, Running, STREAM_ITEMS};
+use crate::requests::images::Images;
 use crate::requests::tally::Tally;
 use crate::tenants::Tenants;
 use crate::usage::{Accounting, Meter};
@@ -15,7 +16,8 @@ use arc_swap::ArcSwapOption;
 use frontend::{Served, Want};
 use futures::future::BoxFuture;
 use protocol::hash::RoutingNamespace;
-use protocol::id::RequestId;
+use protocol::id::{NodeId, RequestId, Target};
+use protocol::kv::Call;
 use protocol::machine::Machine;
 use protocol::prompt::{Prompt, Refusal, StreamItem};
 use protocol::wire::handshake::VERSION_6;
@@ -43,6 +45,7 @@ pub(crate) struct Requests {
     pub(crate) usage: Arc<Accounting>,
     pub(crate) tenants: Arc<Tenants>,
     pub(crate) tally: Tally,
+    pub(crate) images: Images,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) events: Events,
     pub(crate) jobs: Jobs,
@@ -161,15 +164,31 @@ impl Requests {
         Ok(Served { items, serving_node, outcome, without_controls })
     }
 
+    fn wake(&self, Target { node, engine, .. }: Target) {
+        if node == self.local.members.id {
+            return self.local.on_demand.tell(engine, wiring::standby::In::Wake);
+        }
+        let peers = self.orders.peers.clone();
+        tokio::spawn(async move { peers.call(node, &Call::Wake(engine)).await });
+    }
+
     /// Serves an attempt that another entry node has placed here. If that node is too old to continue it
     /// elsewhere, this one does so on its behalf.
     pub(crate) async fn serve_forwarded(
         self: &Arc<Self>,
+        entry: NodeId,
         version: u16,
-        request: ServeRequest,
+        mut request: ServeRequest,
         answers: &mpsc::Sender<ServeAnswer>,
     ) {
         tracing::debug!(request = ?request.prompt.id, "serving a forwarded request");
+        let images = &mut request.prompt.controls.options.images;
+        if !images.is_empty()
+            && let Err(error) = self.images.fill(&self.orders.peers, entry, images).await
+        {
+            tracing::info!(peer = %entry.short(), %error, "could not fetch the images of a request");
+            return drop(answers.send(ServeAnswer::Refused(Refusal::Gone)).await);
+        }
         if version >= VERSION_6 {
             return match Running::start(&self.local, request, true) {
                 Ok(running) => running.forward(answers).await,
@@ -253,6 +272,9 @@ struct Asking {
 impl Asking {
     fn new(requests: &Arc<Requests>, id: RequestId, ask: Ask, out: Vec<Out>) -> Self {
         let wait = requests.local.clock.until(ask.deadline().unwrap_or_default());
+        if let images @ [_, ..] = &ask.prompt().controls.options.images[..] {
+            requests.images.lent.lock().insert(id, images.to_vec());
+        }
         let mut asking = Self {
             requests: requests.clone(),
             id,
@@ -344,6 +366,7 @@ impl Asking {
                     self.prefill =
                         attempt.map_or(Attempt::None, |it| Attempt::open(requests, *it, false));
                 }
+                Out::Wake(target) => requests.wake(target),
                 Out::Announce(placed) => {
                     requests.dispatcher.send(Input::Gossip(gossip::In::Placed(placed)));
                 }
@@ -374,6 +397,9 @@ impl Asking {
 
 impl Drop for Asking {
     fn drop(&mut self) {
+        if !self.ask.prompt().controls.options.images.is_empty() {
+            self.requests.images.lent.lock().remove(&self.id);
+        }
         if !self.ask.is_over() {
             Tally::count(&self.requests.tally.cancelled);
             self.handle(In::Cancel);

@@ -32,6 +32,7 @@ impl Tally {
             | StreamItem::Tokens(_)
             | StreamItem::Logprobs(_)
             | StreamItem::Ignored(_)
+            | StreamItem::Output(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => {}

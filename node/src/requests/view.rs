@@ -14,6 +14,7 @@ use protocol::event::{MemberState, MemberView};
 use protocol::hash::{ClientSalt, PrefixHash, RoutingKey};
 use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Done, Order};
+use protocol::plan::StandbyState;
 use protocol::prompt::{Prompt, Refusal};
 use protocol::site::Home;
 use protocol::state::{RecordKey, RecordKind, StateError};
@@ -32,14 +33,18 @@ pub(crate) struct View {
 impl View {
     /// Whether an engine here or on another member would take a request.
     fn can_serve(&self) -> bool {
-        let Local { catalog, engines, members, .. } = &*self.requests.local;
+        let Local { catalog, engines, members, on_demand, .. } = &*self.requests.local;
         let routed = catalog.routed();
         let serves = |view: &MemberView| {
             view.state == MemberState::Alive
-                && view.engines.iter().any(|engine| routed.contains(&engine.routing))
+                && view.offers().any(|engine| routed.contains(&engine.routing))
         };
         let mut here = engines.running();
         here.any(|it| it.is_measured() && !it.is_stopping())
+            || engines
+                .all()
+                .into_keys()
+                .any(|id| on_demand.state(id).is_some_and(|it| it.0 != StandbyState::Failed))
             || members.views.read().values().any(|view| view.node != members.id && serves(view))
     }
 }

@@ -13,7 +13,7 @@ use crate::actors::tables::{self, Tables, TablesRef};
 use crate::actors::transfer_agent::fetches::Fetches;
 use crate::actors::transfer_agent::host::Services;
 use crate::actors::transfer_agent::{self, TransferAgent};
-use crate::admin::routes::{Parts, routes};
+use crate::admin::routes::{Parts, ReloadCall, routes};
 use crate::blocks::bucket::Bucket;
 use crate::blocks::memory::Memory;
 use crate::blocks::orders::Orders;
@@ -34,6 +34,7 @@ use crate::config::LiveConfig;
 use crate::data_dir::DataDir;
 use crate::engines::loaded::EVENTS_MAX;
 use crate::engines::manager::Manager;
+use crate::engines::standby::OnDemand;
 use crate::engines::table::Engines;
 use crate::engines::tiers::Tiers;
 use crate::events::{Event, Events};
@@ -46,6 +47,7 @@ use crate::startup::machines;
 use crate::startup::reload::Reloader;
 use crate::tenants::Tenants;
 use crate::usage::{Accounting, UsageLedger};
+use crate::weights::Weights;
 use arc_swap::ArcSwap;
 use audit::Audit;
 use common::CliError;
@@ -63,6 +65,8 @@ pub(super) struct Composed {
     pub(super) reporter: Arc<Reporter>,
     pub(super) removals: Arc<Removals>,
     pub(super) audit: Arc<Audit>,
+    pub(super) puller: Arc<Puller>,
+    pub(super) reloads: mpsc::Sender<ReloadCall>,
 }
 
 /// The frontend serves the routes once it is sent them. `peer` is the argument of `join`, with its addresses.
@@ -157,13 +161,14 @@ pub(super) async fn compose(
         members: members.clone(),
         catalog,
         engines,
+        on_demand: Arc::new(OnDemand::new(clock)),
         block_manager: block_manager.clone(),
         pools: pools.clone(),
         bucket,
         drain,
         clock,
     });
-    let Local { catalog, engines, drain, .. } = &*local;
+    let Local { catalog, engines, on_demand, drain, .. } = &*local;
     let requests = Arc::new(Requests {
         local: local.clone(),
         config: live.clone(),
@@ -179,12 +184,19 @@ pub(super) async fn compose(
         }),
         tenants: tenants.clone(),
         tally: Default::default(),
+        images: Default::default(),
         dispatcher: dispatcher.clone(),
         events: events.clone(),
         jobs: jobs.clone(),
     });
+    let keeper = Arc::downgrade(&requests);
+    purges
+        .keepers
+        .lock()
+        .push(Box::new(move |_| keeper.upgrade().map(|it| it.images.forget()).is_some()));
 
     // The actors that do I/O.
+    let weights = Arc::new(Weights::new(peers.clone()));
     let duplicates = Duplicates {
         members: members.clone(),
         data_dir: config.node.data_dir.clone(),
@@ -200,6 +212,7 @@ pub(super) async fn compose(
         admissions,
         duplicates: duplicates.clone(),
         requests: requests.clone(),
+        weights: weights.clone(),
         records_mail: Arc::new(Semaphore::new(gossip::RECORDS_MAIL_MAX)),
     });
     let fetches = Fetches::new(block_manager.clone(), jobs.clone());
@@ -209,6 +222,8 @@ pub(super) async fn compose(
         config: live,
         pools,
         engines: engines.clone(),
+        on_demand: on_demand.clone(),
+        members: members.clone(),
         catalog: catalog.clone(),
         block_manager: block_manager.clone(),
         dispatcher: dispatcher.clone(),
@@ -248,7 +263,7 @@ pub(super) async fn compose(
         args: dir.args.clone(),
         file: Arc::new(config.clone()),
         requests: requests.clone(),
-        manager: engine_manager(&requests, &reporter, &purges),
+        manager: engine_manager(&requests, &reporter, &purges, weights),
         frontend: frontend.clone(),
         audit: audit.clone(),
         log_filter: dir.log_filter.clone(),
@@ -264,7 +279,8 @@ pub(super) async fn compose(
     let removals = Arc::new(Removals::new(block_manager, events));
     let view =
         Arc::new(View { requests: requests.clone(), records: RecordsRef::new(records), purges });
-    let node = Composed { supervisor, frontend, view, reporter, removals, audit };
+    let (reloads, asked) = mpsc::channel(1);
+    let node = Composed { supervisor, frontend, view, reporter, removals, audit, puller, reloads };
     let watch = Watch {
         members: members.clone(),
         catalog: catalog.clone(),
@@ -278,8 +294,7 @@ pub(super) async fn compose(
     };
     jobs.run("membership", watch.run(learnt));
     jobs.run("network-receive", gossip::receive(dispatcher, tenants, received));
-    node.start_jobs(&peers, &puller, duplicates, config.cluster.advertise.clone(), peer);
-    let (reloads, asked) = mpsc::channel(1);
+    node.start_jobs(&peers, duplicates, config.cluster.advertise.clone(), peer);
     jobs.run("reload", reloader.run(asked, hangups));
     let parts = Parts {
         admin_key,
@@ -287,7 +302,7 @@ pub(super) async fn compose(
         audit: node.audit.clone(),
         removals: node.removals.clone(),
         frontend: node.frontend.clone(),
-        reloads,
+        reloads: node.reloads.clone(),
         outdated,
     };
     Ok((node, routes(parts)))
@@ -297,6 +312,7 @@ fn engine_manager(
     requests: &Requests,
     reporter: &Arc<Reporter>,
     purges: &Arc<Purges>,
+    weights: Arc<Weights>,
 ) -> Arc<Manager> {
     let Requests { local, tables, events, jobs, .. } = requests;
     let (members, clock) = (&local.members, local.clock);
@@ -307,6 +323,7 @@ fn engine_manager(
         reporter: reporter.clone(),
         members: members.clone(),
         tables: tables.clone(),
+        weights,
         events: events.clone(),
         jobs: jobs.clone(),
         clock,
@@ -318,7 +335,6 @@ impl Composed {
     fn start_jobs(
         &self,
         peers: &Peers,
-        puller: &Arc<Puller>,
         duplicates: Duplicates,
         advertised: Vec<SocketAddr>,
         peer: Option<String>,
@@ -327,7 +343,7 @@ impl Composed {
         let search = Arc::new(Search {
             members: peers.members.clone(),
             transfer: peers.transfer.clone(),
-            puller: puller.clone(),
+            puller: self.puller.clone(),
             dispatcher: dispatcher.clone(),
             duplicates,
             drain: local.drain.clone(),
@@ -345,7 +361,7 @@ impl Composed {
         jobs.keep_running("dram", &memory, Memory::run);
         jobs.keep_running("heartbeat", &self.reporter, Reporter::run);
         jobs.keep_running("reconnect", &search, Search::run);
-        jobs.keep_running("secrets", puller, Puller::keep_secrets);
+        jobs.keep_running("secrets", &self.puller, Puller::keep_secrets);
         jobs.keep_running("quotas", tenants, Tenants::report);
         jobs.keep_running("model-cards", &learner, Learner::run);
         jobs.keep_running("purge-settle", &self.view.purges, Purges::settle);

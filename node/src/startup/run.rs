@@ -3,9 +3,11 @@
 use crate::actors::messages::FrontendMessage;
 use crate::clock::Clock;
 use crate::cluster::membership::Membership;
-use crate::config::HttpConfig;
+use crate::config::{HttpConfig, NodeArgs};
 use crate::data_dir::DataDir;
 use crate::events::Event;
+use crate::mirror;
+use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
 use crate::requests::view::View;
 use crate::startup::base::Base;
@@ -43,6 +45,7 @@ pub(super) async fn run(
     let base = Base::open(&dir, membership).await?;
     let address = base.listeners.local()?;
     let [term, int] = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
+    let named = peer.as_ref().map(|(_, addresses)| addresses.clone());
     let (node, routes) = compose(&dir, base, peer, hangups).await?;
     let Requests { jobs, local, config, tenants, .. } = &*node.view.requests;
     let signalled = Arc::new(AtomicBool::new(false));
@@ -50,13 +53,22 @@ pub(super) async fn run(
         jobs.run("signals", follow_signals([term, int], signalled.clone(), node.frontend.clone()));
     }
     let _ = node.frontend.cast(FrontendMessage::Serve(routes));
-    let loaded = jobs.stop().run_until_cancelled(loaded(&node)).await;
+    let loading = async {
+        if dir.args.mirror && !dir.config.recipe_file().exists() {
+            mirror(&node, named.as_deref().unwrap_or_default(), &dir.args).await?;
+        }
+        loaded(&node).await
+    };
+    let loaded = jobs.stop().run_until_cancelled(loading).await;
     match loaded {
         Some(Ok(())) => {
             let require_keys = tenants.keys.are_required();
             let http = &HttpConfig { require_keys, ..config.load().http.clone() };
             if let Some(model) = node.view.models().first() {
                 tracing::info!("try it: {}", example::curl(http, address, &model.name));
+            }
+            if named.is_some() {
+                tokio::spawn(compare_models(local.clone()));
             }
             let (url, id) = (http.url(address), dir.node());
             // Who started it may have stopped reading; the node goes on.
@@ -74,6 +86,39 @@ pub(super) async fn run(
     let is_asked = [&*signalled, &members.leaves].iter().any(|it| it.load(Ordering::Relaxed));
     // A node that was asked to stop does not restart itself.
     outcome.or_else(|fault| if fault.restarts() && is_asked { Ok(()) } else { Err(fault) })
+}
+
+/// Starts the engine of the member at these addresses.
+async fn mirror(
+    node: &Composed,
+    addresses: &[SocketAddr],
+    args: &NodeArgs,
+) -> Result<(), CliError> {
+    mirror::take(&node.view.requests.orders.peers, &node.puller, addresses, args).await?;
+    let (reply, reloaded) = tokio::sync::oneshot::channel();
+    node.reloads.send(reply).await.map_err(CliError::bug)?;
+    reloaded.await.map_err(CliError::bug)?.map(drop)
+}
+
+/// Says so if a node that has joined serves none of the cluster's models, because it then adds nothing to them.
+async fn compare_models(local: Arc<Local>) {
+    let heard = async {
+        while mirror::models_of_others(&local.members).is_empty() {
+            sleep(Duration::from_millis(100)).await;
+        }
+        // Every member's heartbeat has come by then.
+        sleep(Duration::from_secs(1)).await;
+    };
+    let _ = timeout(MODELS_WITHIN, heard).await;
+    let theirs: Vec<_> = mirror::models_of_others(&local.members).into_keys().collect();
+    let own: Vec<_> =
+        local.engines.all().into_values().filter_map(|it| Some(it.spec?.model.clone())).collect();
+    if !own.is_empty() && !theirs.is_empty() && !own.iter().any(|it| theirs.contains(it)) {
+        let (own, theirs) = (own.join(", "), theirs.join(", "));
+        tracing::info!(
+            "this node serves {own}, and the others {theirs}; `join --mirror` would serve the member's model"
+        );
+    }
 }
 
 /// Waits until every engine has loaded or failed, and the router knows them. It is an error if all have failed.

@@ -47,7 +47,13 @@ impl Host for Blocks {
         Box::pin(async { JoinAnswer::Refused(JoinRefusal::NotIssuer) })
     }
 
-    fn serve(&self, _: u16, _: ServeRequest, _: mpsc::Sender<ServeAnswer>) -> BoxFuture<'_, ()> {
+    fn serve(
+        &self,
+        _: NodeId,
+        _: u16,
+        _: ServeRequest,
+        _: mpsc::Sender<ServeAnswer>,
+    ) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 

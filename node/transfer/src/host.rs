@@ -72,6 +72,7 @@ pub trait Host: Send + Sync + 'static {
     /// goes away or cancels, the future is dropped and `answers` closes.
     fn serve(
         &self,
+        from: NodeId,
         version: u16,
         request: ServeRequest,
         answers: mpsc::Sender<ServeAnswer>,

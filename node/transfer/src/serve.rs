@@ -49,7 +49,7 @@ pub(crate) async fn answer(inner: &Arc<Inner>, peer: NodeId, version: u16, strea
     };
     let (answers, waiting) = mpsc::channel(ANSWERS_WAITING);
     let serving = async {
-        inner.host.serve(version, request, answers).await;
+        inner.host.serve(peer, version, request, answers).await;
         Ok(())
     };
     recv.expect_signs_of_life(inner.limits.idle);

@@ -84,7 +84,8 @@ fn since(frame: &Direct) -> u16 {
         | Direct::Sketch(_)
         | Direct::Summaries(_)
         | Direct::SummariesDigest(_)
-        | Direct::Heads(_) => 7,
+        | Direct::Heads(_)
+        | Direct::WholeProfile(_) => 7,
     }
 }
 

@@ -8,8 +8,10 @@ mod connections;
 pub mod drain;
 pub mod reload;
 pub mod request;
+pub mod standby;
 #[cfg(test)]
 mod tests;
+pub mod weights;
 
 pub use backoff::Backoff;
 pub use connections::Connections;

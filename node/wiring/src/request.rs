@@ -145,7 +145,10 @@ impl Context {
             needs: &route.needs,
             me: self.me,
             avoid,
-            may_split: route.may_split && prompt.limits.max_tokens > 1,
+            // A prefill ends at a block's border, which may lie within an image.
+            may_split: route.may_split
+                && prompt.limits.max_tokens > 1
+                && prompt.controls.options.images.is_empty(),
         };
         router::price(&self.index, &self.loads, &query, **self.policy.load(), now)
     }

@@ -90,6 +90,8 @@ pub enum Direct {
     SummariesDigest(u64),
     /// The answer to a digest that differs; `Summaries` follow. Since version 7.
     Heads(Vec<Head>),
+    /// Replaces `Profile` if the sender has engines that start on demand. Since version 7.
+    WholeProfile(#[serde(with = "crate::plan::with_standby")] Box<Profile>),
 }
 
 /// A message on the site's gossipsub topic.

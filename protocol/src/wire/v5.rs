@@ -87,6 +87,7 @@ pub(super) fn answer(answer: serve::ServeAnswer) -> Option<serve::ServeAnswer> {
             StreamItem::Resumed(_)
             | StreamItem::Logprobs(_)
             | StreamItem::Ignored(_)
+            | StreamItem::Output(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_),

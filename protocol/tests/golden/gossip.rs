@@ -7,7 +7,7 @@ use crate::values::{
 use protocol::event::{EventRun, Holder, MemberState, Seq, Suspicion};
 use protocol::hash::PrefixHash;
 use protocol::id::{EngineId, Target};
-use protocol::plan::{Announcement, EngineProfile, Profile, Role};
+use protocol::plan::{Announcement, EngineProfile, Profile, Role, Standby, StandbyState};
 use protocol::sketch::{self, Fingerprint, ShortId};
 use protocol::summary::{self, Changes, Head, Part};
 use protocol::time::Span;
@@ -72,7 +72,14 @@ fn direct() -> Vec<(&'static str, Direct)> {
         labels: vec!["rack=a".into()],
         taints: vec!["batch".into()],
         engines: vec![EngineProfile { engine, role: Role::Prefill, dram_blocks: 4096 }],
+        standby: Vec::new(),
     };
+    let standby = heartbeat().engines.into_iter().map(|report| Standby {
+        report,
+        state: StandbyState::Stopped,
+        start: Span::secs(40),
+    });
+    let whole = Profile { standby: standby.collect(), ..profile.clone() };
     let placed = Announcement {
         target: Target { node: bob(), incarnation, engine, dp_rank: 0 },
         cached: 640,
@@ -106,5 +113,6 @@ fn direct() -> Vec<(&'static str, Direct)> {
         ("summaries", Direct::Summaries(vec![Part::new(&ann(), head, true, &changes())])),
         ("summaries-digest", Direct::SummariesDigest(summary::digest(&[head]))),
         ("heads", Direct::Heads(vec![head])),
+        ("whole-profile", Direct::WholeProfile(Box::new(whole))),
     ]
 }

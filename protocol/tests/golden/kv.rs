@@ -2,11 +2,12 @@
 
 use crate::cases::{Case, numbered, value};
 use crate::values::{ann, bob, key};
-use protocol::block::{BlockClass, Claim, Tier};
-use protocol::id::{RequestId, SessionId, TenantId};
+use protocol::block::{BlockClass, Claim, ContentDigest, Tier};
+use protocol::id::{EngineId, RequestId, SessionId, TenantId};
 use protocol::kv::{Blocks, Call, Done, Order, Reply, Row, Stop, Tombstone, UsageKey};
 use protocol::tables::{Change, Entry, Exchange};
 use protocol::time::Span;
+use protocol::wire::models::{Answer, File, Question, Recipe};
 
 fn tenant() -> TenantId {
     TenantId("team-a".into())
@@ -75,6 +76,8 @@ pub(crate) fn cases() -> Vec<Case> {
         ("tables", Call::Tables(exchange.clone())),
         ("bucket", Call::Bucket),
         ("state", Call::State(Box::new(protocol::wire::state::StateFrame::Kept { op: 7 }))),
+        ("wake", Call::Wake(EngineId(1))),
+        ("models", Call::Models(Question::Recipes)),
     ];
     let replies = vec![
         ("done", Reply::Done(Done { blocks: 4, refused: 1, rows: vec![row] })),
@@ -89,6 +92,7 @@ pub(crate) fn cases() -> Vec<Case> {
                 warnings: vec!["why".into()],
             })),
         ),
+        ("models", Reply::Models(Answer::Wanted(true))),
     ];
     let mut cases = vec![value("kv-tombstone", tombstone), value("table-entry", entry.clone())];
     cases.extend(crate::access::cases(entry));
@@ -101,5 +105,39 @@ pub(crate) fn cases() -> Vec<Case> {
     cases.extend(numbered("kv-order", orders));
     cases.extend(numbered("kv-call", calls));
     cases.extend(numbered("kv-reply", replies));
+    cases.extend(models());
+    cases
+}
+
+fn models() -> Vec<Case> {
+    let file = File { path: "model.safetensors".into(), etag: "0a1b".into(), size: 3 << 20 };
+    let recipe = Recipe {
+        kind: "vllm".into(),
+        model: "org/name@0a1b".into(),
+        served_name: "name".into(),
+        aliases: vec!["alias".into()],
+        format: "hermes".into(),
+        args: vec!["--enforce-eager".into()],
+        left_out: vec!["--hf-token".into()],
+        context: 8192,
+        connector: true,
+        kv_tokens: 4096,
+        mock: (16, 64, false),
+        bytes: file.size,
+    };
+    let questions = vec![
+        ("recipes", Question::Recipes),
+        ("files", Question::Files("org/name@main".into())),
+        ("digests", Question::Digests(file.id(), 64)),
+    ];
+    let answers = vec![
+        ("recipes", Answer::Recipes(vec![None, Some(Ok(recipe)), Some(Err("why".into()))])),
+        ("files", Answer::Files("0a1b".into(), vec![file.clone()])),
+        ("wanted", Answer::Wanted(false)),
+        ("digests", Answer::Digests(vec![ContentDigest::of(b"a range")])),
+    ];
+    let mut cases = vec![value("models-range-key", file.id().key(2))];
+    cases.extend(numbered("models-question", questions));
+    cases.extend(numbered("models-answer", answers));
     cases
 }

@@ -3,10 +3,12 @@
 use crate::cases::{Case, Recode, numbered, value};
 use crate::values::{ann, bob, claim, load, prefix, target};
 use protocol::block::BlockClass;
+use protocol::card::BlobDigest;
 use protocol::constraint::{CallShape, Callable, Calls, Constraint, Form, Lead, Schema, TextForm};
-use protocol::controls::{Controls, Logprobs};
+use protocol::controls::{Controls, Logprobs, Task};
 use protocol::hash::{ClientSalt, GRANULE, Token};
 use protocol::id::{RequestId, SessionId, TenantId};
+use protocol::image::{Image, Layout};
 use protocol::plan::{Estimate, Placed, Plan, Source};
 use protocol::prompt::{
     Finish, FinishReason, Hints, Limits, Prompt, PromptSources, RangeClaim, Refusal, Sampling,
@@ -238,6 +240,17 @@ pub(crate) fn cases() -> Vec<Case> {
         value("serve-ask-v7", (whole(plain), Some(Nixl::Read(held())))),
     ];
     cases.extend(numbered("nixl", vec![("hold", Nixl::Hold), ("read", Nixl::Read(held()))]));
+    let (digest, placeholder) = (BlobDigest([7; 32]), tokens(9, 1));
+    let layout = Layout { tokens: tokens(8, 4), features: 1..3 };
+    cases.push(value("image-tokens", layout.tokens_of(&digest).collect::<Vec<_>>()));
+    cases.push(value("image-layout", layout));
+    cases.push(value("image", Image { digest, span: 4..8, placeholder, bytes: None }));
+    let tasks = vec![
+        ("embed", Task::Embed("{}".into())),
+        ("rerank", Task::Rerank("{}".into())),
+        ("layout", Task::Layout),
+    ];
+    cases.extend(numbered("task", tasks));
     let logprobs = Logprobs { chosen: -0.5, top: vec![(Token(100), -0.5), (Token(7), -2.0)] };
     cases.extend(numbered(
         "serve-answer",
@@ -261,6 +274,7 @@ pub(crate) fn cases() -> Vec<Case> {
             ("pins-end", StreamItem::PinsEnd(960)),
             ("held", StreamItem::Held(held())),
             ("ignored", StreamItem::Ignored(vec!["min_tokens".into()])),
+            ("output", StreamItem::Output(b"{}".to_vec())),
         ],
     ));
     cases.extend(numbered(

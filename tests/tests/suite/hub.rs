@@ -1,6 +1,7 @@
 //! Models by their names on a hub: fetched once, whole or not at all, and used without it later.
 
 mod fake;
+mod mirror;
 mod pull;
 
 use crate::command::{Bench, Ended, Process, copy_folder, free_ports};

@@ -35,6 +35,11 @@ fn list(kind: u32, items: Vec<Vec<u8>>) -> Vec<u8> {
 
 impl Script<'_> {
     pub(crate) fn write(&self, path: &Path) {
+        self.write_with(path, &[]);
+    }
+
+    /// With more `numbers` in its metadata.
+    pub(crate) fn write_with(&self, path: &Path, numbers: &[(&str, usize)]) {
         let mut pieces: Vec<Vec<u8>> = (0..=255).map(|byte| vec![byte]).collect();
         let control = self.control.iter().map(|it| it.as_bytes());
         // The one merge that a vocabulary must have comes before the script's pieces.
@@ -83,6 +88,8 @@ impl Script<'_> {
         fields.extend(
             (!self.template.is_empty()).then(|| ("tokenizer.chat_template", word(self.template))),
         );
+
+        fields.extend(numbers.iter().map(|(key, value)| (*key, number(*value))));
 
         // The layer adds nothing.
         let norms = ["output_norm", "blk.0.attn_norm", "blk.0.ffn_norm"]

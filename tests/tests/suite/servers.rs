@@ -409,3 +409,25 @@ async fn real_servers_answer_with_text_and_json() {
         assert!(["Köln", "北京"].contains(&answer["city"].as_str().unwrap()), "{url}: {answer}");
     }
 }
+
+#[tokio::test]
+async fn embeddings_are_those_of_the_server() {
+    let (bench, path) = written(&TALKER);
+    // Ollama knows such a model by its pooling type.
+    TALKER.write_with(path.as_ref(), &[("llama.pooling_type", 1)]);
+    let Some(llama_cpp) =
+        Real::llama_cpp(ports().0, &["-m", &path, "-c", "512", "--embeddings"]).await
+    else {
+        return;
+    };
+    let Some(ollama) = Real::ollama(&bench, "").await else { return };
+    for server in [llama_cpp, ollama] {
+        let cluster = Cluster::mixed(vec![entry_only(), server.node("")]).await;
+        let body = json!({"model": cluster.model, "input": ["1 and", "3 ping pong"]});
+        let direct = http().post(format!("{}/v1/embeddings", server.url)).json(&body);
+        let direct: Value = direct.send().await.unwrap().json().await.unwrap();
+        let (_, ours) = cluster.post(0, "/v1/embeddings", &body).await;
+        assert_eq!([&ours["data"], &ours["usage"]], [&direct["data"], &direct["usage"]], "{ours}");
+        assert_ne!(ours["data"][0]["embedding"], ours["data"][1]["embedding"]);
+    }
+}

@@ -30,7 +30,13 @@ impl Host for Anybody {
         Box::pin(async { JoinAnswer::Refused(JoinRefusal::Busy) })
     }
 
-    fn serve(&self, _: u16, _: ServeRequest, _: mpsc::Sender<ServeAnswer>) -> BoxFuture<'_, ()> {
+    fn serve(
+        &self,
+        _: NodeId,
+        _: u16,
+        _: ServeRequest,
+        _: mpsc::Sender<ServeAnswer>,
+    ) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 

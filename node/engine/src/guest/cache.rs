@@ -191,11 +191,11 @@ impl Cache {
         Placement { salt, at, cached, load }
     }
 
-    /// A job has its first token.
-    pub(super) fn started(&mut self, placement: &mut Placement, kv: &OwnKv) {
+    /// A job has its first token. `is_untold` says that no event will name its blocks.
+    pub(super) fn started(&mut self, placement: &mut Placement, kv: &OwnKv, is_untold: bool) {
         let prefill = std::mem::replace(&mut placement.load, REQUEST_TOKENS) - REQUEST_TOKENS;
         self.ranks.get_mut(placement.at).into_iter().for_each(|rank| rank.load -= prefill);
-        if !self.is_exact() {
+        if is_untold || !self.is_exact() {
             let names = granules(&kv.prefix).copied().collect();
             self.tell(GuestEvent::Cached { parent: None, names });
         }

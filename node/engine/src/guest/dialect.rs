@@ -5,6 +5,7 @@ mod grammar;
 pub(super) mod llama_cpp;
 pub(super) mod ollama;
 pub(super) mod openai;
+pub(super) mod pooling;
 pub(super) mod sglang;
 pub(super) mod trtllm;
 pub(super) mod vllm;
@@ -15,6 +16,7 @@ use crate::api::Job;
 use model::Conversation;
 use protocol::controls::{Logprobs, Options};
 use protocol::hash::Token;
+use protocol::image::Layout;
 use protocol::prompt::Refusal;
 use serde_json::{Map, Value, json};
 use std::path::Path;
@@ -32,6 +34,27 @@ pub(super) trait Dialect: Send + Sync {
         &[]
     }
 
+    /// Whether [`Self::request`] passes images on.
+    fn takes_images(&self) -> bool {
+        false
+    }
+
+    /// A request whose answer shows what it makes of a placeholder for the image at this `data:` URL.
+    fn layout_request(
+        &self,
+        _model: &str,
+        _placeholder: &[Token],
+        _url: String,
+        _salt: &str,
+    ) -> Option<Request> {
+        None
+    }
+
+    /// Reads that answer.
+    fn layout(&self, _answer: &Value) -> Option<Layout> {
+        None
+    }
+
     /// The dialect in which the same server takes messages.
     fn for_messages(&self) -> Box<dyn Dialect>;
 
@@ -47,6 +70,8 @@ pub(super) enum Takes {
     Text,
     /// And text for plain completions.
     Messages,
+    /// To embed or rerank. It generates nothing.
+    Inputs,
 }
 
 /// A job, and what the shell has decided about it.
@@ -149,7 +174,7 @@ fn sampling(job: &Job, Spelling { top_k, repetition_penalty, .. }: Spelling) -> 
 
 /// Adds those of a job's options that have one of these names.
 fn add_options(fields: &mut Value, job: &Job, names: &[&str]) {
-    let Options { ignore_eos, min_tokens, native } = &job.controls.options;
+    let Options { ignore_eos, min_tokens, native, .. } = &job.controls.options;
     let left = min_tokens.saturating_sub(job.resumed).min(job.limits.max_tokens);
     let own = [
         ("ignore_eos", ignore_eos.then(|| true.into())),

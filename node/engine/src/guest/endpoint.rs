@@ -50,14 +50,19 @@ pub(super) fn cause(error: &reqwest::Error) -> String {
 }
 
 /// The beginning of a response's body.
-pub(super) async fn text(mut response: Response) -> reqwest::Result<String> {
+pub(super) async fn text(response: Response) -> reqwest::Result<String> {
+    Ok(String::from_utf8_lossy(&body(response, ANSWER_MAX).await?).into_owned())
+}
+
+/// A response's body, or at least `most` bytes of it.
+pub(super) async fn body(mut response: Response, most: usize) -> reqwest::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    while bytes.len() < ANSWER_MAX
+    while bytes.len() < most
         && let Some(chunk) = response.chunk().await?
     {
         bytes.extend_from_slice(&chunk);
     }
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(bytes)
 }
 
 impl Endpoint {

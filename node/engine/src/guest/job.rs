@@ -1,5 +1,7 @@
 //! One job on a server. Closing the connection aborts it there.
 
+mod task;
+
 use super::cache::Placement;
 use super::connector::LoanId;
 use super::dialect::{Call, Takes, chat};
@@ -8,10 +10,11 @@ use super::health::CHANGED;
 use super::nixl::{self, Handoff};
 use super::reply::{self, Reply};
 use super::trouble::Trouble;
-use super::{Server, Shared, lock};
+use super::{Server, Shared, images, lock};
 use crate::api::{Health, Job};
 use crate::meter::Step;
 use model::Conversation;
+use protocol::controls::Task;
 use protocol::event::EngineLoad;
 use protocol::hash::Token;
 use protocol::op::OwnKv;
@@ -182,7 +185,7 @@ impl Running {
         let Shared { server, processor, begins, .. } = &*self.shared;
         let (job, loan) = (&self.job, self.loan.map(|loan| loan.to_string()));
         let mut text = String::new();
-        if server.takes != Takes::Tokens {
+        if matches!(server.takes, Takes::Text | Takes::Messages) {
             let rest = job.prompt.strip_prefix(begins.as_slice()).filter(|rest| !rest.is_empty());
             let (tokenizer, tokens) = (processor.tokenizer(), rest.unwrap_or(&job.prompt));
             text = if server.takes == Takes::Text {
@@ -202,14 +205,19 @@ impl Running {
             }
             _ => None,
         };
-        let request = server.dialect.request(&Call {
+        let (options, salt) = (&job.controls.options, &self.placement.salt);
+        let blind = || {
+            let why = "an engine of this model takes no images; `dynamo-node status` on its node says why";
+            Refusal::Unsupported(why.into())
+        };
+        let call = Call {
             job,
             model: &server.model,
             max_tokens: self.max_tokens().min(server.context),
             context: server.context,
             text: &text,
             conversation: conversation.as_ref(),
-            salt: &self.placement.salt,
+            salt,
             rank: server
                 .feeds
                 .get(self.placement.at)
@@ -217,11 +225,23 @@ impl Running {
                 .map(|feed| feed.rank),
             loan: loan.as_deref(),
             handoff: self.handoff.as_ref(),
-        })?;
+        };
+        let request = match (&options.task, options.images.first()) {
+            (_, Some(_)) if !server.dialect.takes_images() => return Err(blind()),
+            (Some(Task::Layout), Some(image)) => server
+                .dialect
+                .layout_request(&server.model, &job.prompt, images::url(image), salt)
+                .ok_or_else(blind)?,
+            _ => server.dialect.request(&call)?,
+        };
         let mut body = request.body.to_string();
         if let Some(field) = request.tokens {
             // Written straight from the tokens: as a JSON value a long prompt takes megabytes.
-            let prompt = serde_json::to_string(&*job.prompt).unwrap_or_default();
+            let prompt = match &options.images[..] {
+                [] => serde_json::to_string(&*job.prompt),
+                all => serde_json::to_string(&protocol::image::with_placeholders(&job.prompt, all)),
+            };
+            let prompt = prompt.unwrap_or_default();
             body = format!("{{\"{field}\":{prompt},{}", &body[1..]);
         }
         let post = server.endpoint.request(Method::POST, request.path);
@@ -268,6 +288,9 @@ impl Running {
 
     /// Streams the answer. After a read by NIXL has failed, the prompt is sent again to be computed.
     async fn answer(&mut self) -> Result<Finish, Trouble> {
+        if self.job.controls.options.task.is_some() {
+            return self.perform_task().await;
+        }
         if let Some((connector, loan)) = self.shared.connector.as_ref().zip(self.loan) {
             connector.until_fetched(loan).await;
             self.sent = Instant::now();
@@ -413,7 +436,10 @@ impl Running {
             *(if self.has_read { &mut counts.read } else { &mut counts.computed }) += 1;
         }
         self.count(u32::saturating_add);
-        lock(&self.shared.cache).started(&mut self.placement, &self.kv);
+        // SGLang's events have ids of its own for images.
+        let is_untold = self.shared.server.kind == super::GuestKind::Sglang
+            && !self.job.controls.options.images.is_empty();
+        lock(&self.shared.cache).started(&mut self.placement, &self.kv, is_untold);
         let started = Started {
             serving_node: self.job.serving_node,
             prompt: self

@@ -65,6 +65,18 @@ const HYBRID: &str = "with SGLang that is not supported for sliding windows or r
 
 /// Flags that the node must decide.
 const RESERVED: [&str; 5] = ["--host", "--port", "--uds", "--api-key", "--served-model-name"];
+/// The node's flags for an engine that generates nothing.
+const FOR_POOLING: [&str; 9] = [
+    "--model-path",
+    "--revision",
+    "--host",
+    "--port",
+    "--served-model-name",
+    "--config",
+    vllm::GUARD_FLAG,
+    "--disable-uvicorn-access-log",
+    "--sleep-on-idle",
+];
 /// With these, the ranks' KV events go to a run of ports instead of a Unix socket.
 const DATA_PARALLEL: [&str; 6] = [
     "--data-parallel-size",
@@ -154,6 +166,8 @@ pub struct Launch {
     pub revision: Option<String>,
     /// The served name.
     pub name: String,
+    /// Its model is expected to give embeddings or to rerank, and so to have no KV cache.
+    pub is_pooling: bool,
     /// More flags.
     pub args: Vec<String>,
     /// More variables.
@@ -362,7 +376,8 @@ impl Launcher {
         let (unknown, failed) = (lock(&self.unknown).clone(), lock(&self.failed).clone());
         let nixl = self.settings.nixl.filter(|_| !failed.contains_key(NIXL));
         let has_hicache = sglang::HICACHE_FLAGS.iter().any(|flag| has_flag(&launch.args, flag));
-        let connects = connector && !has_hicache && !failed.contains_key(CONNECTOR);
+        let connects =
+            connector && !launch.is_pooling && !has_hicache && !failed.contains_key(CONNECTOR);
         // SGLang has no variable for its key, and other users can read a command line.
         let key = Arc::new(zeroize::Zeroizing::new(format!("{:032x}", random())));
         let key_file = folder.path().join("key.yaml");
@@ -384,6 +399,7 @@ impl Launcher {
         };
         // vLLM takes any number of middlewares.
         let replaced = |flag| flag != vllm::GUARD_FLAG && has_flag(&launch.args, flag);
+        flags.retain(|(flag, _)| !launch.is_pooling || FOR_POOLING.contains(flag));
         flags.retain(|(flag, _)| {
             !replaced(flag) && !unknown.contains(flag) && !failed.contains_key(flag)
         });
@@ -524,6 +540,10 @@ impl Launcher {
         socket: Option<&Path>,
     ) -> Result<Opened, ServerError> {
         let Settings { kind, connector, stall, .. } = self.settings;
+        if server.is_pooling() {
+            (server.feeds, server.lacking, server.nixl) = Default::default();
+            return Ok(Opened { server, process, listener: None });
+        }
         // On the others it would displace a prompt from one of their few slots.
         if server.quirks.takes_salts {
             server.probe(stall).await?;

@@ -167,7 +167,8 @@ impl Endpoint {
             max_batch: 0,
             kv_tokens: 0,
         };
-        match (kind, model["owned_by"].as_str().unwrap_or_default()) {
+        let owner = model["owned_by"].as_str().unwrap_or_default();
+        match (kind, owner) {
             (GuestKind::Vllm | GuestKind::OpenAi, "vllm") => {
                 dialect::vllm::examine(&mut server).await;
             }
@@ -193,6 +194,17 @@ impl Endpoint {
                 );
             }
         }
+        // Other servers may give embeddings of a model that generates too.
+        let may_pool = match owner {
+            "sglang" => self
+                .json(self.get("/model_info"))
+                .await
+                .is_ok_and(|it| it["is_generation"] == false),
+            _ => matches!(owner, "vllm" | "llamacpp"),
+        };
+        if may_pool {
+            dialect::pooling::examine(&mut server, stall).await;
+        }
         Ok(server)
     }
 }
@@ -201,6 +213,11 @@ impl Server {
     /// Notes for `status` what it cannot do, with the remedy.
     pub fn lacks(&mut self, what: impl Into<String>) {
         self.lacking.push(what.into());
+    }
+
+    /// Whether its model gives embeddings or reranks.
+    pub fn is_pooling(&self) -> bool {
+        self.takes == Takes::Inputs
     }
 
     /// Engines behind its one address, each with a cache of its own.

@@ -37,6 +37,18 @@ impl Trouble {
     /// `tokens` is the length of the job's prompt, or an estimate.
     pub(super) fn of(server: &Server, error: reply::Error, tokens: u32) -> Self {
         let (message, status) = (server.endpoint.without_key(&error.message), error.status);
+        // llama.cpp says 500 of an input that is longer than its batch.
+        if server.is_pooling()
+            && (matches!(status, 400 | 404 | 413 | 422 | 501) || message.contains("too large"))
+        {
+            let why = match status {
+                404 | 501 => {
+                    "this model serves only one of /v1/embeddings and /v1/rerank; use the other"
+                }
+                _ => "the model's server refused the request",
+            };
+            return Self::Refused(Refusal::Unsupported(format!("{why}: {message}")));
+        }
         let is_too_long =
             matches!(status, 0 | 400) && TOO_LONG.iter().any(|it| message.contains(it));
         // Without numbers, only a prompt that the node could not count is known to be too long.

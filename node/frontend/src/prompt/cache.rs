@@ -60,6 +60,18 @@ impl Tokenised {
         Self { tokens: Arc::new(tokens), names: Arc::new(names), borders, ..Self::default() }
     }
 
+    /// The same text in other tokens, of which the first `same` are its own.
+    pub(crate) fn with_tokens(
+        &self,
+        key: &RoutingKey,
+        tokens: Vec<Token>,
+        same: usize,
+        borders: Vec<(usize, u32)>,
+    ) -> Self {
+        let names = Arc::new(key.chain(&self.names[..same / GRANULE], &tokens));
+        Self { text: self.text.clone(), tokens: Arc::new(tokens), names, borders, place: None }
+    }
+
     /// Tokens of the whole parts within the first `bytes` bytes.
     pub(crate) fn tokens_within(&self, bytes: usize) -> u32 {
         self.borders.iter().rev().find(|(end, _)| *end <= bytes).map_or(0, |(_, tokens)| *tokens)

@@ -219,7 +219,8 @@ impl Told<'_> {
         else {
             return self.length();
         };
-        match render_messages(self.ask, self.served, first, false) {
+        let head = render_messages(self.ask, self.served, first, false);
+        match head.map(|text| crate::images::with_placeholders(text, self.ask, self.served).0) {
             Ok(head) if self.tokenised.text.starts_with(&head) => {
                 self.tokenised.tokens_within(head.len())
             }

@@ -1,8 +1,9 @@
 //! `/v1/models` in the shape of the dialect that asks.
 
 use super::{App, dialect_of, finish, json_response};
-use crate::cluster::ServedModel;
+use crate::cluster::{Cluster, ServedModel};
 use crate::error::{ApiError, Dialect};
+use crate::keys::Caller;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Uri};
@@ -18,6 +19,36 @@ pub(super) fn find<'a>(models: &'a [ServedModel], name: &str) -> Option<&'a Serv
     let matching = aliases.filter(|(alias, _)| crate::volatile::matches(alias, name));
     let own = |alias: &str| (alias == name, alias.len() - alias.matches('*').count());
     named.or_else(|| matching.max_by_key(|(alias, _)| own(alias)).map(|(_, model)| model))
+}
+
+/// The model that a request names, or else the only one of its sort. `pools` says that it is to embed or rerank.
+pub(super) fn choose(
+    cluster: &dyn Cluster,
+    caller: &Caller,
+    name: Option<&str>,
+    pools: bool,
+) -> Result<ServedModel, ApiError> {
+    let models = caller.visible(cluster.models());
+    let fitting = || models.iter().filter(|it| it.is_pooling() == pools);
+    let names = || fitting().map(|it| it.name.clone()).collect::<Vec<_>>();
+    let served = name.map_or_else(
+        || fitting().next().filter(|_| fitting().count() == 1),
+        |it| find(&models, it),
+    );
+    match served {
+        Some(served) if served.is_pooling() == pools => Ok(served.clone()),
+        Some(other) => {
+            let what = match pools {
+                true => "generates text; models that embed or rerank",
+                false => "only embeds or reranks; models that generate text",
+            };
+            let names =
+                Some(names().join(", ")).filter(|it| !it.is_empty()).unwrap_or("none".into());
+            Err(ApiError::field("model", format!("`{}` {what}: {names}", other.name)))
+        }
+        None if cluster.awaits(name) => Err(ApiError::awaited(name.unwrap_or_default(), &names())),
+        None => Err(ApiError::no_model(name.unwrap_or_default(), &names())),
+    }
 }
 
 pub(super) async fn list(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {
@@ -71,14 +102,14 @@ fn entry(model: &ServedModel, dialect: Dialect) -> Value {
             "object": "model",
             "created": model.created,
             "owned_by": "dynamo-node",
-            "max_model_len": model.listed(model.context),
+            "max_model_len": model.listed_context(),
         }),
         Dialect::Anthropic => json!({
             "type": "model",
             "id": model.name,
             "display_name": model.name,
             "created_at": utc(model.created),
-            "max_input_tokens": model.listed(model.context),
+            "max_input_tokens": model.listed_context(),
         }),
     }
 }

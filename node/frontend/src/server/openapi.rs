@@ -4,7 +4,9 @@
 use super::{App, json_response};
 use crate::ask::STOP_BYTES_MAX;
 use crate::json::DEPTH_MAX;
-use crate::limits::{BLOCKS_MAX, MESSAGES_MAX, SCHEMA_BYTES_MAX, TOOLS_MAX};
+use crate::limits::{
+    BLOCKS_MAX, IMAGES_MAX, INPUTS_MAX, MESSAGES_MAX, SCHEMA_BYTES_MAX, TOOLS_MAX,
+};
 use axum::extract::State;
 use axum::response::Response;
 use protocol::controls::TOP_LOGPROBS_MAX;
@@ -20,7 +22,7 @@ pub(super) fn document(body_bytes: usize) -> Value {
     let limits = format!(
         "Limits: {body_bytes} bytes in a body (413 if exceeded); {DEPTH_MAX} levels of JSON; \
          {MESSAGES_MAX} messages or input items; {BLOCKS_MAX} content blocks in a message; \
-         {TOOLS_MAX} tools; {SCHEMA_BYTES_MAX} bytes in a tool's schema; {STOP_BYTES_MAX} bytes \
+         {IMAGES_MAX} images; {TOOLS_MAX} tools; {SCHEMA_BYTES_MAX} bytes in a tool's schema; {STOP_BYTES_MAX} bytes \
          in a stop string. A request over any of the other limits is rejected with 400, and the \
          error names the field."
     );
@@ -54,6 +56,8 @@ fn paths() -> Value {
         "/v1/models/{id}": { "get": model() },
         "/v1/chat/completions": { "post": streaming(post("chat", "Chat Completions", "Chat", object(), "Error")) },
         "/v1/completions": { "post": streaming(post("completions", "Completions", "Completion", object(), "Error")) },
+        "/v1/embeddings": { "post": post("embeddings", "Embed texts", "Embeddings", object(), "Error") },
+        "/v1/rerank": { "post": post("rerank", "Rank documents by their relevance to a query", "Rerank", object(), "Error") },
         "/v1/responses": { "post": streaming(post("responses", "Responses", "Responses", object(), "Error")) },
         "/v1/responses/compact": { "post": post("compact", "Summarise a conversation (Responses)", "Responses", object(), "Error") },
         "/v1/responses/input_tokens": { "post": post("countResponses", "Count input tokens (Responses)", "Responses", reference("Count"), "Error") },
@@ -206,7 +210,7 @@ fn schemas() -> Value {
         "Messages": body(&["messages"], &[
             ("messages", list(&message(&["user", "assistant", "system"]), MESSAGES_MAX)),
             ("system", content.clone()), ("tools", tools.clone()), ("tool_choice", object()),
-            ("max_tokens", count), ("stop_sequences", list(&text(), crate::ask::STOP_MAX)),
+            ("max_tokens", count.clone()), ("stop_sequences", list(&text(), crate::ask::STOP_MAX)),
             ("thinking", object()), ("output_config", object()), ("chat_template_kwargs", object()),
         ]),
         "Tokenize": {
@@ -230,6 +234,14 @@ fn schemas() -> Value {
         "Prefetch": { "type": "object", "additionalProperties": false, "properties": {
             "session": text(), "prompt": object(), "blocks": { "type": "array", "items": text() },
             "after_ms": { "type": "integer", "minimum": 0 }, "deadline_ms": { "type": "integer", "minimum": 1 },
+        } },
+        "Embeddings": { "type": "object", "required": ["input"], "properties": {
+            "model": text(), "input": { "anyOf": [text(), { "type": "array", "minItems": 1 }] },
+            "encoding_format": { "enum": ["float", "base64"] }, "dimensions": count,
+        } },
+        "Rerank": { "type": "object", "required": ["query", "documents"], "properties": {
+            "model": text(), "query": text(), "top_n": count,
+            "documents": list(&json!({ "anyOf": [text(), object()] }), INPUTS_MAX),
         } },
         "Detokenize": {
             "type": "object", "required": ["tokens"],

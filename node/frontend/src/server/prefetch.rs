@@ -1,13 +1,13 @@
 //! `/v1/kv/prefetch`: a client says which blocks it will need, and when.
 
-use super::App;
 use super::kept::{Id, named};
 use super::speech::Endpoint;
 use super::tokens::told;
+use super::{App, Resolved};
 use crate::error::{ApiError, Dialect, Kind};
 use crate::json;
 use crate::keys::Caller;
-use crate::prompt;
+use crate::prompt::{self, client::Client};
 use crate::responses::record::Recalled;
 use axum::body::Body;
 use axum::extract::State;
@@ -66,18 +66,21 @@ impl App {
             (None, Some(body), None) => {
                 let (app, body) = (self.clone(), Value::Object(body));
                 let bytes = body.to_string().into_bytes();
-                self.prepared(bytes.len(), move |client| {
-                    let (seal, volatile) = (|| app.seal(&tenant), &app.limits.volatile_lines);
-                    let (mut ask, _) =
-                        Endpoint::guess(&body).read(&bytes, seal, Recalled::default(), volatile)?;
-                    let (served, key) = app.resolve(&mut ask, &caller)?;
+                let (length, id) = (bytes.len(), tenant.clone());
+                let read = move || {
+                    let (seal, volatile) = (|| app.seal(&id), &app.limits.volatile_lines);
+                    Endpoint::guess(&body).read(&bytes, seal, Recalled::default(), volatile)
+                };
+                let holders = move |app: &App,
+                                    Resolved { ask, served, key, .. },
+                                    client: &Client| {
                     let tokens = prompt::tokens(&ask, &served, &key, &app.cache, client)?;
                     let holders = app.cluster.holders(&key.chain(&[], &tokens)).into_iter();
                     Ok(holders
                         .map(|(node, prefix)| (Some(node), Blocks::Prefix(tenant.clone(), prefix)))
                         .collect())
-                })
-                .await
+                };
+                self.resolved(length, &Arc::new(caller), read, holders).await
             }
             _ => Err(ApiError::field(
                 "session",

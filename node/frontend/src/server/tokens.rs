@@ -1,7 +1,7 @@
 //! Endpoints that count or convert tokens and serve nothing.
 
 use super::speech::Endpoint;
-use super::{App, Limits, body, finish, json_text};
+use super::{App, Limits, Resolved, body, finish, json_text};
 use crate::ask::Ask;
 use crate::error::{ApiError, Dialect};
 use crate::keys::Caller;
@@ -40,8 +40,12 @@ impl App {
         headers: &HeaderMap,
         body: Body,
     ) -> Result<(Bytes, body::Held), ApiError> {
-        let contexts = self.cluster.models().iter().map(|model| model.context).max();
-        let bytes = body::counted_bytes(&self.limits, contexts.unwrap_or_default());
+        let models = self.cluster.models();
+        let contexts = models.iter().filter(|it| !it.is_pooling()).map(|model| model.context).max();
+        let bytes = match models.iter().any(|it| it.model.image_placeholder().is_some()) {
+            true => self.limits.body_bytes,
+            false => body::counted_bytes(&self.limits, contexts.unwrap_or_default()),
+        };
         let limits = Limits { body_bytes: bytes, ..self.limits.clone() };
         body::read(headers, body, &limits, &self.receiving).await
     }
@@ -56,24 +60,19 @@ async fn count(
     shape: impl FnOnce(usize) -> Value,
 ) -> Response {
     let count = async {
-        let tenant = app.admit(headers)?;
+        let tenant = Arc::new(app.admit(headers)?);
         let (body, _held) = app.counted(headers, body).await?;
         let (wanted, body) = app.wanted(endpoint, body).await?;
         let recalled = app.keeper(&tenant.id).find(wanted, app.limits.body_bytes).await?;
         let bytes = body.len().saturating_add(recalled.bytes());
-        let task = app.clone();
-        app.prepared(bytes, move |client| {
-            let volatile = &task.limits.volatile_lines;
-            let (mut ask, _) =
-                endpoint.read(&body, || task.seal(&tenant.id), recalled, volatile)?;
-            let (served, key) = task.resolve(&mut ask, &tenant)?;
-            if ask.truncates {
-                prompt::truncate::history(&mut ask, &served, &key, &task.cache, client);
-            }
-            let tokens = prompt::tokens(&ask, &served, &key, &task.cache, client)?;
+        let (task, id) = (app.clone(), tenant.id.clone());
+        let read =
+            move || endpoint.read(&body, || task.seal(&id), recalled, &task.limits.volatile_lines);
+        let count = |app: &App, Resolved { ask, served, key, .. }, client: &Client| {
+            let tokens = prompt::tokens(&ask, &served, &key, &app.cache, client)?;
             Ok(tokens.len().div_ceil(served.scale() as usize))
-        })
-        .await
+        };
+        app.resolved(bytes, &tenant, read, count).await
     };
     let counted = count.await.map(|tokens| shape(tokens).to_string());
     let counted = counted.map_err(|error| error.about(endpoint.prompt_field()));

@@ -13,8 +13,8 @@ const BASE_URLS: &str = "The base URL is this node's address plus /v1 for OpenAI
 /// The first segments of routes that other servers have, and what those are for.
 const NOT_SERVED: [(&[&str], &str); 7] = [
     (
-        &["embeddings", "embedding", "rerank", "reranking", "score", "classify", "pooling"],
-        "embeddings, reranking or classification",
+        &["embedding", "reranking", "score", "classify", "pooling"],
+        "this route; for embeddings and reranking use /v1/embeddings and /v1/rerank",
     ),
     (&["api"], "Ollama's API; set the client to an OpenAI-compatible provider"),
     (&["infill", "fim"], "fill-in-the-middle; send the model's own markers to /v1/completions"),

@@ -85,13 +85,15 @@ impl Cache {
         files
     }
 
+    /// Bytes of a download that are not there yet.
+    pub(super) fn missing(&self, file: &Remote) -> u64 {
+        let blob = self.blob(&file.etag);
+        let have = fs::metadata(&blob).or_else(|_| fs::metadata(partial(&blob)));
+        file.size.unwrap_or(0).saturating_sub(have.map_or(0, |have| have.len()))
+    }
+
     /// Refuses what the disk cannot hold, before anything is fetched.
-    pub(super) fn has_room(&self, files: &[Remote]) -> Result<(), HubError> {
-        let missing = files.iter().map(|file| {
-            let blob = self.blob(file);
-            let have = fs::metadata(&blob).or_else(|_| fs::metadata(partial(&blob)));
-            file.size.unwrap_or(0).saturating_sub(have.map_or(0, |have| have.len()))
-        });
+    pub(super) fn has_room(&self, missing: impl Iterator<Item = u64>) -> Result<(), HubError> {
         let missing = missing.fold(0, u64::saturating_add);
         let folder = self.repo().join("blobs");
         fs::create_dir_all(&folder).map_err(|error| disk_error(&folder, &error))?;
@@ -111,8 +113,8 @@ impl Cache {
         ))
     }
 
-    fn blob(&self, file: &Remote) -> PathBuf {
-        self.repo().join("blobs").join(&file.etag)
+    pub(super) fn blob(&self, etag: &str) -> PathBuf {
+        self.repo().join("blobs").join(etag)
     }
 
     /// Fetches a file, unless some commit has it already, and puts it into a commit's folder.
@@ -122,26 +124,26 @@ impl Cache {
         commit: &str,
         file: &Remote,
     ) -> Result<(), Trouble> {
-        let blob = self.blob(file);
+        let blob = self.blob(&file.etag);
         if !blob.is_file() {
-            let _lock = self.lock(file).map_err(Trouble::Final)?;
+            let _lock = self.lock(&file.path, &file.etag).map_err(Trouble::Final)?;
             if !blob.is_file() {
                 hub.download(file, &partial(&blob)).await?;
                 fs::rename(partial(&blob), &blob)
                     .map_err(|error| Trouble::Final(disk_error(&blob, &error)))?;
             }
         }
-        self.link(commit, file).map_err(Trouble::Final)
+        self.link(commit, &file.path, &file.etag).map_err(Trouble::Final)
     }
 
-    fn link(&self, commit: &str, file: &Remote) -> Result<(), HubError> {
-        debug_assert!(plain(&file.path), "checked when it was listed");
-        let path = self.snapshot(commit).join(&file.path);
+    pub(super) fn link(&self, commit: &str, file: &str, etag: &str) -> Result<(), HubError> {
+        debug_assert!(plain(file), "checked when it was listed");
+        let path = self.snapshot(commit).join(file);
         let folder = path.parent().unwrap_or(&self.root);
         fs::create_dir_all(folder).map_err(|error| disk_error(folder, &error))?;
-        let up = "../".repeat(2 + file.path.matches('/').count());
+        let up = "../".repeat(2 + file.matches('/').count());
         let _ = fs::remove_file(&path);
-        match std::os::unix::fs::symlink(format!("{up}blobs/{}", file.etag), &path) {
+        match std::os::unix::fs::symlink(format!("{up}blobs/{etag}"), &path) {
             // Another process was quicker.
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(disk_error(&path, &error))
@@ -152,15 +154,15 @@ impl Cache {
 
     /// One process at a time fetches a file; the hub's own tools heed this lock too. It ends with
     /// the process.
-    fn lock(&self, file: &Remote) -> Result<File, HubError> {
+    pub(super) fn lock(&self, file: &str, etag: &str) -> Result<File, HubError> {
         let folder = self.root.join(".locks").join(&self.folder);
-        let path = folder.join(format!("{}.lock", file.etag));
+        let path = folder.join(format!("{etag}.lock"));
         let failure = |error: &io::Error| disk_error(&path, error);
         fs::create_dir_all(&folder).map_err(|error| failure(&error))?;
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|error| failure(&error))?;
         if lock.try_lock().is_err() {
-            tracing::info!(file = file.path, "another process is downloading this file; waiting");
+            tracing::info!(file, "another process is downloading this file; waiting");
             lock.lock().map_err(|error| failure(&error))?;
         }
         Ok(lock)
@@ -186,6 +188,12 @@ pub(super) fn remove_if_damaged(link: &Path) -> io::Result<bool> {
 /// Where a file grows until it is whole.
 fn partial(blob: &Path) -> PathBuf {
     blob.with_added_extension("incomplete")
+}
+
+/// True for what can name a blob.
+pub(super) fn is_etag(etag: &str) -> bool {
+    let known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    (1..=128).contains(&etag.len()) && etag.chars().all(known)
 }
 
 /// True for the name of a commit.

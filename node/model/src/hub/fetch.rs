@@ -188,11 +188,9 @@ impl Client {
         let headers = answer.headers();
         let etag = text(headers, "x-linked-etag").or_else(|| text(headers, ETAG.as_str()));
         let etag = etag.map(|etag| etag.trim_start_matches("W/").trim_matches('"').to_owned());
-        let good = |etag: &String| {
-            let known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-            (1..=128).contains(&etag.len()) && etag.chars().all(known)
-        };
-        let etag = etag.filter(good).ok_or_else(|| self.odd(&url, "it has no usable ETag"))?;
+        let etag = etag
+            .filter(|it| cache::is_etag(it))
+            .ok_or_else(|| self.odd(&url, "it has no usable ETag"))?;
         let size = text(headers, "x-linked-size").or_else(|| {
             let direct = answer.status().is_success();
             text(headers, "content-length").filter(|_| direct)
@@ -250,7 +248,7 @@ impl Client {
                 return Err(self.refused(repo, &answer));
             }
             let mut pieces = answer.bytes_stream();
-            let mut progress = Progress::new(file, growing.length);
+            let mut progress = Progress::new(&file.path, file.size, growing.length);
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|error| passing(&file.url, &error))?;
                 if file.size.is_some_and(|size| growing.length + piece.len() as u64 > size) {

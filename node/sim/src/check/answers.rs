@@ -119,6 +119,7 @@ impl Answers {
             }
             StreamItem::Logprobs(_)
             | StreamItem::Ignored(_)
+            | StreamItem::Output(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => {}

@@ -22,6 +22,10 @@ impl Scenario {
         drawn.draw_model(&mut Dice::new(seed, "model"));
         drawn.draw_purges(&mut Dice::new(seed, "purges"));
         drawn.draw_sites(&mut Dice::new(seed, "sites"));
+        let mut dice = Dice::new(seed, "standby");
+        if drawn.faults.older_nodes == 0 && dice.share(0.15) {
+            drawn.cluster.idle_ms = dice.between(300, 3000);
+        }
         if Dice::new(seed, "slow node").share(0.1) {
             drawn.faults.slow_from_s = drawn.seconds.div_ceil(2);
         }

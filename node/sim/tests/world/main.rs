@@ -69,6 +69,19 @@ fn checkpoints_come_from_disks_and_peers_while_nodes_crash() {
 }
 
 #[test]
+fn idle_engines_stop_and_requests_start_few_of_them() {
+    let mut scenario = Scenario { nodes: 8, seconds: 40, ..Scenario::default() };
+    (scenario.cluster.idle_ms, scenario.cluster.start_ms) = (1000, 2000);
+    (scenario.workload.sessions, scenario.workload.clerks) = (2, 0);
+    let figures = fine(&scenario, 1).figures;
+    assert!(figures["requests_served"] >= 0.8 * figures["requests_asked"], "{figures:?}");
+    assert!(
+        (1.0..figures["requests_served"] / 4.0).contains(&figures["engine_starts"]),
+        "{figures:?}"
+    );
+}
+
+#[test]
 fn a_cluster_comes_to_rest_after_it_has_banned_prompts() {
     let figures = fine(&sim::Plant::BanEarly.scenario(), 2).figures;
     assert!(figures["requests_banned"] > 0.0, "{figures:?}");

@@ -6,6 +6,7 @@ use crate::cluster::admission::Admissions;
 use crate::cluster::duplicate::Duplicates;
 use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
+use crate::weights::Weights;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use protocol::card::BlobDigest;
@@ -18,6 +19,7 @@ use protocol::wire::blocks::BlocksRequest;
 use protocol::wire::gossip::Direct;
 use protocol::wire::handshake::Hello;
 use protocol::wire::join::{Credentials, JoinAnswer, JoinRefusal, JoinRequest};
+use protocol::wire::models::{Answer, FILES, Question};
 use protocol::wire::serve::{ServeAnswer, ServeRequest};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +33,21 @@ pub(crate) struct Services {
     pub(crate) admissions: Admissions,
     pub(crate) duplicates: Duplicates,
     pub(crate) requests: Arc<Requests>,
+    pub(crate) weights: Arc<Weights>,
     pub(crate) records_mail: Arc<Semaphore>,
+}
+
+impl Services {
+    /// Reads files.
+    fn answer(&self, question: Question) -> Option<Answer> {
+        match question {
+            Question::Recipes => {
+                Some(crate::mirror::recipes(&self.requests.local.engines, &self.weights))
+            }
+            Question::Files(name) => self.weights.files(&name),
+            Question::Digests(file, from) => self.weights.digests(file, from).map(Answer::Digests),
+        }
+    }
 }
 
 /// The cluster ports are bound before the other parts exist. Until [`Self::open`], nobody is served.
@@ -131,13 +147,14 @@ impl transfer::Host for Host {
 
     fn serve(
         &self,
+        from: NodeId,
         version: u16,
         request: ServeRequest,
         answers: mpsc::Sender<ServeAnswer>,
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(requests) = self.services().map(|it| it.requests.clone()) else { return };
-            requests.serve_forwarded(version, request, &answers).await;
+            requests.serve_forwarded(from, version, request, &answers).await;
         })
     }
 
@@ -148,6 +165,9 @@ impl transfer::Host for Host {
     ) -> BoxFuture<'_, Vec<Option<ReadBlock>>> {
         Box::pin(async move {
             let Some(services) = self.services() else { return Vec::new() };
+            if request.keys.first().is_some_and(|key| key.storage == FILES) {
+                return services.weights.clone().ranges(request.keys).await.unwrap_or_default();
+            }
             let Local { block_manager, pools, drain, context, .. } = &*services.requests.local;
             let pool = request.keys.first().and_then(|key| pools.get(key.storage));
             let Some(pool) = pool else { return Vec::new() };
@@ -155,7 +175,8 @@ impl transfer::Host for Host {
             let within = Span::millis(request.within_ms.into());
             let input = kvstore::In::Read { read, reader: from, keys: request.keys, within };
             let granted = block_manager.ask(|reply| BlockCall::Read(read, input, reply));
-            let lease = Arc::new(ReadLease(block_manager.clone(), read));
+            let lease =
+                Arc::new((ReadLease(block_manager.clone(), read), services.weights.kv_transfer()));
             let lend = |block: protocol::op::Readable| {
                 let (place, digest) =
                     block.place.filter(|_| context.may_hold_block(&from, &block.claims))?;
@@ -185,6 +206,16 @@ impl transfer::Host for Host {
                     dispatcher.send_with(wiring::hear(from, Direct::State(frame)), permit);
                     Ok(Reply::Done(Default::default()))
                 }
+                Call::Wake(engine) => {
+                    local.on_demand.tell(engine, wiring::standby::In::Wake);
+                    Ok(Reply::Done(Default::default()))
+                }
+                Call::Models(question) => {
+                    let services = services.clone();
+                    let answer =
+                        tokio::task::spawn_blocking(move || services.answer(question)).await;
+                    answer.ok().flatten().map(Reply::Models).ok_or("it does not have that".into())
+                }
                 Call::Usage(theirs, wanted) => {
                     Ok(Reply::Usage(usage.answer(&from, theirs, wanted)))
                 }
@@ -195,10 +226,13 @@ impl transfer::Host for Host {
 
     fn read_blob(&self, from: NodeId, digest: BlobDigest) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
-            let catalog = self.services()?.requests.local.catalog.clone();
+            let requests = self.services()?.requests.clone();
             tracing::debug!(peer = %from.short(), ?digest, "a peer requested a blob");
             // It may be a file.
-            tokio::task::spawn_blocking(move || catalog.blob(&digest)).await.ok()?
+            let read = move || {
+                requests.images.blob(&digest).or_else(|| requests.local.catalog.blob(&digest))
+            };
+            tokio::task::spawn_blocking(read).await.ok()?
         })
     }
 }

@@ -20,7 +20,7 @@ fn is_on(variable: &str) -> bool {
     text(variable).is_some_and(|value| on(&value.to_ascii_uppercase()))
 }
 
-pub(super) fn hub() -> Hub {
+pub(crate) fn hub() -> Hub {
     let home = path("HF_HOME").unwrap_or_else(|| super::cache_home().join("huggingface"));
     let saved_token = || {
         let file = path("HF_TOKEN_PATH").unwrap_or_else(|| home.join("token"));

@@ -265,6 +265,7 @@ impl Host for TestHost {
     /// Sends one `Tokens` per token of the prompt, then hangs when the prompt's model is `hang`.
     fn serve(
         &self,
+        _from: NodeId,
         _version: u16,
         request: ServeRequest,
         answers: mpsc::Sender<ServeAnswer>,

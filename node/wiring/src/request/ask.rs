@@ -5,6 +5,7 @@
 mod budget;
 mod prefill;
 mod setbacks;
+mod wake;
 
 use super::{Context, Route, count};
 use prefill::{Handoff, Prefill};
@@ -62,6 +63,8 @@ pub enum Out {
     Close,
     /// Open an attempt that computes the prompt for the open one, or close it (`None`).
     Prefill(Option<Box<ServeRequest>>),
+    /// Tell this engine on standby that a request waits for it. Repeated while it does.
+    Wake(Target),
     /// For the other nodes of the site.
     Announce(Box<Announcement>),
     /// For the log: this engine's first tokens come much later than its node's reports imply.
@@ -127,6 +130,8 @@ pub struct Ask {
     /// Looks for a place since the last token.
     looks: u32,
     look_at: Time,
+    /// When it last asked for an engine on standby.
+    woke: Option<Time>,
     blocked_since: Option<Time>,
     over: bool,
 }
@@ -156,6 +161,7 @@ impl Ask {
             restarts: 0,
             looks: 0,
             look_at: now + LOOK_EVERY,
+            woke: None,
             blocked_since: None,
             over: false,
         }
@@ -227,6 +233,15 @@ impl Ask {
         prompt
     }
 
+    /// The nodes that it cannot run on.
+    fn barred(&self) -> Vec<NodeId> {
+        let mut barred = self.failed.clone();
+        if let Some(only) = self.route.only {
+            barred.extend(self.context.loads.nodes().keys().filter(|node| **node != only));
+        }
+        barred
+    }
+
     /// The best place that is not in `avoid`. May remove the prompt's controls, but not in mid-answer.
     fn place(
         &self,
@@ -235,11 +250,8 @@ impl Ask {
         now: Time,
     ) -> Result<Placement, Refusal> {
         let Context { loads, seed, .. } = &*self.context;
-        let mut avoid = [avoid, &self.tried, &self.failed].concat();
+        let mut avoid = [avoid, &self.tried, &self.barred()].concat();
         let mut fallbacks = [self.busy.clone(), loads.doubted(now)].concat();
-        if let Some(only) = self.route.only {
-            avoid.extend(loads.nodes().keys().filter(|node| **node != only));
-        }
         if self.sources.is_some() {
             // An older node takes the answer so far for a part of the prompt.
             let matters = prompt.constraint.is_some() || prompt.controls.version() >= VERSION_6;
@@ -304,7 +316,11 @@ impl Ask {
     /// Opens the next attempt, waits for a place, or ends the request.
     fn go_on(&mut self, now: Time, out: &mut Vec<Out>) {
         let mut prompt = self.continued();
-        match (self.place(&mut prompt, &[], now), self.refusal.clone()) {
+        let placed = self.place(&mut prompt, &[], now);
+        if matches!(placed, Err(Refusal::NoTarget { .. })) && self.wake(&prompt, now, out) {
+            return;
+        }
+        match (placed, self.refusal.clone()) {
             (Ok(placed), _) => self.open(prompt, placed, now, out),
             (Err(Refusal::NoTarget { .. }), None) if self.looks < FIRST_LOOKS_MAX => {}
             (Err(refusal), None) => self.fail(refusal, out),
@@ -355,7 +371,7 @@ impl Ask {
                 self.tried.clear();
                 self.enforce_budget(new, now, out);
             }
-            StreamItem::Ignored(_) => pass(item),
+            StreamItem::Ignored(_) | StreamItem::Output(_) => pass(item),
             StreamItem::Finished(Finish { reason: FinishReason::ContextFull, .. })
                 if self.sources.is_some() =>
             {

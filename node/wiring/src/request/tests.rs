@@ -156,6 +156,7 @@ impl Entry {
                 ask::Out::Setback(..)
                 | ask::Out::Announce(_)
                 | ask::Out::Late(_)
+                | ask::Out::Wake(_)
                 | ask::Out::HandoffFailed(_) => {}
                 ask::Out::Stuck => self.stuck = true,
             }

@@ -53,6 +53,8 @@ struct Loan {
     guard: Box<dyn Send>,
     key: RoutingKey,
     prompt_tokens: u32,
+    /// Where the first image of its prompt begins.
+    image: Option<u32>,
     /// Names of the granules of the prompt, of those after it, and the tokens that have none yet.
     prefix: Arc<Vec<PrefixHash>>,
     more: Vec<PrefixHash>,
@@ -188,6 +190,7 @@ impl Loans {
             guard,
             key: kv.key.clone(),
             prompt_tokens: prompt.len() as u32,
+            image: prompt.iter().position(|it| it.is_of_image()).map(|at| at as u32),
             prefix: kv.prefix.clone(),
             more: Vec::new(),
             tail: prompt.get(kv.prefix.len() * GRANULE..).unwrap_or_default().to_vec(),
@@ -244,6 +247,10 @@ impl Loans {
     pub(super) fn claim(&mut self, question: &Question, now: Time) -> Option<Match> {
         let Question { loan, have, tokens, round, ahead } = *question;
         let loan = self.loans.get_mut(&loan)?;
+        // The engine has made other tokens of the images than the node expects, so the names do not fit its blocks.
+        if loan.image.is_some() && round == 0 && tokens != Some(loan.prompt_tokens) {
+            return None;
+        }
         loan.claimed = true;
         if loan.phase == Phase::Running && round > loan.round {
             (loan.phase, loan.round) = (Phase::Preempted, round);

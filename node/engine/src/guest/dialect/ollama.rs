@@ -1,8 +1,8 @@
 //! Ollama, through its own API: the one of OpenAI wraps every prompt in a template, and drops what does not fit.
 
 use super::{
-    Call, Dialect, Request, Takes, add, count, grammar, items, llama_cpp_sampling, plain, text,
-    unsupported,
+    Call, Dialect, Request, Takes, add, count, grammar, items, llama_cpp_sampling, plain, pooling,
+    text, unsupported,
 };
 use crate::guest::endpoint::{LOAD_WITHIN, ServerError};
 use crate::guest::reply::{self, Error, Reply};
@@ -59,6 +59,12 @@ pub(in crate::guest) async fn examine(server: &mut Server, wanted: u32) -> Resul
     let family = info["general.architecture"].as_str().unwrap_or_default();
     let longest = number(&info[format!("{family}.context_length")]);
     server.context = longest;
+    server.max_batch = MAX_BATCH;
+    let can = |what: &str| items(&shown["capabilities"]).contains(&what.into());
+    if can("embedding") && !can("completion") {
+        pooling::adopt(server, pooling::Pooling { embeds: true });
+        return Ok(());
+    }
     if wanted == 0 {
         // It tells its default context only for a model that it has loaded.
         endpoint.ask(post(GENERATE)).await?;
@@ -74,14 +80,13 @@ pub(in crate::guest) async fn examine(server: &mut Server, wanted: u32) -> Resul
             ));
         }
     }
-    server.max_batch = MAX_BATCH;
     server.kv_tokens = if wanted == 0 { server.context } else { wanted };
     let context = if longest == 0 { server.kv_tokens } else { server.kv_tokens.min(longest) };
     server.quirks.drops_control_tokens = server.is_at_least(DROPS_CONTROL_TOKENS);
     server.quirks.cuts_repeats = true;
     server.quirks.has_own_template = lines.clone().any(|line| line.starts_with("RENDERER "))
         || shown["template"].as_str().is_some_and(|it| it.trim() != "{{ .Prompt }}");
-    let thinks = items(&shown["capabilities"]).contains(&"thinking".into());
+    let thinks = can("thinking");
     server.speaks(
         Ollama { context, thinks, has_levels: family.replace('-', "") == "gptoss" },
         Takes::Text,

@@ -5,12 +5,13 @@ use super::{
     Call, Dialect, Flag, Request, Setup, Takes, VLLM, add, add_options, count, items, logprobs,
     openai, sampling, seed, text,
 };
-use crate::guest::GuestKind;
 use crate::guest::endpoint::ServerError;
 use crate::guest::events::Feed;
 use crate::guest::reply::{self, Error, Reply};
 use crate::guest::server::{Server, number, template_file};
+use crate::guest::{GuestKind, images};
 use protocol::hash::Token;
+use protocol::image::Layout;
 use protocol::prompt::Refusal;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -174,6 +175,29 @@ impl Dialect for Sglang {
         VLLM.options
     }
 
+    fn takes_images(&self) -> bool {
+        true
+    }
+
+    fn layout_request(
+        &self,
+        _: &str,
+        placeholder: &[Token],
+        url: String,
+        salt: &str,
+    ) -> Option<Request> {
+        let params = json!({"max_new_tokens": 1});
+        let body = json!({"input_ids": placeholder, "image_data": [url], "sampling_params": params, "cache_salt": salt});
+        Some(Request::new(GENERATE, body, None))
+    }
+
+    /// It tells only the number of the tokens.
+    fn layout(&self, answer: &Value) -> Option<Layout> {
+        let length =
+            count(&answer["meta_info"]["prompt_tokens"]).filter(|it| (1..1 << 20).contains(it))?;
+        Some(Layout { tokens: vec![Token(0); length as usize], features: 0..length })
+    }
+
     fn for_messages(&self) -> Box<dyn Dialect> {
         openai::messages(Some(VLLM))
     }
@@ -199,7 +223,7 @@ impl Dialect for Sglang {
             Some(Grammar::Tag(tag)) => params["structural_tag"] = tag.to_string().into(),
             None => {}
         }
-        let body = json!({
+        let mut body = json!({
             "sampling_params": params,
             "stream": true,
             "cache_salt": call.salt,
@@ -209,6 +233,9 @@ impl Dialect for Sglang {
             "return_logprob": job.controls.logprobs.is_some(),
             "top_logprobs_num": job.controls.logprobs.unwrap_or(0),
         });
+        if let all @ [_, ..] = &job.controls.options.images[..] {
+            body["image_data"] = all.iter().map(images::url).collect();
+        }
         Ok(Request::new(GENERATE, body, Some("input_ids")))
     }
 

@@ -5,10 +5,12 @@ use super::{
     Call, Dialect, Flag, Request, Setup, Takes, VLLM, add_options, count, items, logprobs, openai,
     sampling, text, tokens,
 };
-use crate::guest::GuestKind;
 use crate::guest::events::Feed;
 use crate::guest::reply::{self, Error, Reply};
 use crate::guest::server::{Server, Watch};
+use crate::guest::{GuestKind, images};
+use protocol::hash::Token;
+use protocol::image::Layout;
 use protocol::prompt::Refusal;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -161,6 +163,38 @@ impl Dialect for Vllm {
         &["ignore_eos", "min_tokens", "bad_words", "repetition_detection"]
     }
 
+    fn takes_images(&self) -> bool {
+        self.generate
+    }
+
+    fn layout_request(
+        &self,
+        model: &str,
+        placeholder: &[Token],
+        url: String,
+        salt: &str,
+    ) -> Option<Request> {
+        let body = json!({
+            "model": model,
+            "token_ids": placeholder,
+            "content_parts": [{"type": "image_url", "url": url}],
+            "sampling_params": {"max_tokens": 1, "detokenize": false},
+            "return_token_ids": true,
+            "cache_salt": salt,
+        });
+        self.generate.then(|| Request::new(GENERATE, body, None))
+    }
+
+    fn layout(&self, answer: &Value) -> Option<Layout> {
+        let place = &answer["mm_placeholders"]["image"][0];
+        let (start, tokens) =
+            (count(&place["offset"])?, tokens(items(&answer["prompt_token_ids"])).ok()?);
+        let end = start
+            .checked_add(count(&place["length"])?)
+            .filter(|end| *end > start && *end as usize <= tokens.len())?;
+        Some(Layout { tokens, features: start..end })
+    }
+
     fn for_messages(&self) -> Box<dyn Dialect> {
         openai::messages(Some(VLLM))
     }
@@ -200,6 +234,10 @@ impl Dialect for Vllm {
             body["stream_options"] = json!({"include_usage": true});
         }
         body["cache_salt"] = call.salt.into();
+        if let all @ [_, ..] = &job.controls.options.images[..] {
+            let part = |it| json!({"type": "image_url", "url": images::url(it), "uuid": images::uuid(it, &job.prompt, call.salt)});
+            body["content_parts"] = all.iter().map(part).collect();
+        }
         if self.priority {
             // Lower goes first.
             body["priority"] = (-i64::from(job.priority)).into();

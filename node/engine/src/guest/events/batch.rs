@@ -79,9 +79,10 @@ fn number(value: &Value) -> Option<u32> {
     value.as_u64()?.try_into().ok()
 }
 
-/// With speculative decoding SGLang pairs each token with the next.
+/// With speculative decoding SGLang pairs each token with the next. Its ids for images have 62 bits.
 fn token(value: &Value) -> Option<Token> {
-    number(if value.is_array() { &value[0] } else { value }).map(Token)
+    let id = if value.is_array() { &value[0] } else { value }.as_u64()?;
+    Some(Token(id.try_into().unwrap_or(u32::MAX)))
 }
 
 fn list<T>(value: &Value, read: fn(&Value) -> Option<T>) -> Option<Vec<T>> {
@@ -109,11 +110,20 @@ fn stored(event: &Value) -> Option<Stored> {
             _ => u32::MAX,
         };
     let parent = get("parent_block_hash");
+    let block_tokens = number(get("block_size")).filter(|tokens| *tokens > 0)?;
+    let mut tokens = list(get("token_ids"), token)?;
+    let extras = get("extra_keys").as_array().into_iter().flatten();
+    for (block, keys) in tokens.chunks_mut(block_tokens as usize).zip(extras) {
+        let keys = keys.as_array().into_iter().flatten();
+        for (uuid, offset) in keys.filter_map(|key| key[0].as_str().zip(key[1].as_i64())) {
+            crate::guest::images::mark(block, uuid, offset);
+        }
+    }
     Some(Stored {
         hashes: list(get("block_hashes"), hash)?,
         parent: if parent.is_nil() { None } else { Some(hash(parent)?) },
-        tokens: list(get("token_ids"), token)?,
-        block_tokens: number(get("block_size")).filter(|tokens| *tokens > 0)?,
+        tokens,
+        block_tokens,
         group: number(get("group_idx")).unwrap_or(0),
         reach,
         origin,

@@ -79,8 +79,12 @@ impl Loans {
 
     /// The answer has ended with so many tokens `computed`. Returns the blocks that SGLang has yet to save.
     pub(in crate::guest) fn unsaved(&mut self, id: LoanId, computed: u32) -> u32 {
-        let Some(Loan { keyed: Some(keyed), next, .. }) = self.loans.get_mut(&id) else { return 0 };
+        let Some(Loan { keyed: Some(keyed), next, image, .. }) = self.loans.get_mut(&id) else {
+            return 0;
+        };
         keyed.is_answering = false;
+        // The keys of pages from an image on depend on its tensors, so they are not known here.
+        let computed = computed.min(image.unwrap_or(u32::MAX));
         let partial = self.partial.values().filter(|page| page.loan == id).count() as u32;
         (computed / self.block_tokens).min(self.blocks_max).saturating_sub(*next) + partial
     }

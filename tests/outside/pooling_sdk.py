@@ -1,0 +1,30 @@
+"""usage: pooling_sdk.py embeddings|rerank NODE SERVER. Fails unless both give the OpenAI SDK the same numbers."""
+
+import sys
+
+import openai
+
+TEXTS = ["Cats sleep for most of the day.", "fn main() { println!(\"hi\"); }", "Ünïcode, 世界"]
+
+
+def answers(url):
+    client = openai.OpenAI(base_url=f"{url.rstrip('/')}/v1", max_retries=0)
+    if sys.argv[1] == "rerank":
+        bodies = [{"model": "m", "query": "How long do cats sleep?", "documents": TEXTS} | more for more in ({}, {"top_n": 1})]
+        found = [client.post("/rerank", body=body, cast_to=object) for body in bodies]
+        assert found[0]["results"][0]["index"] == 0, found
+        return [(it["results"], it["usage"]) for it in found]
+    # One input each, because the numbers depend on the batch. The SDK asks for base64 unless it is told a format.
+    settings = [{"input": TEXTS[0]}, {"input": TEXTS[1:2], "encoding_format": "float"}, {"input": [101, 4937, 102]}]
+    found = [client.embeddings.create(model="m", **it) for it in settings]
+    assert [len(it.embedding) for it in client.embeddings.create(model="m", input=TEXTS * 100).data] == [384] * 300
+    try:
+        client.embeddings.create(model="m", input="word " * 2000)
+        raise AssertionError("an input beyond the context was taken")
+    except openai.BadRequestError:
+        return [(it.data[0].embedding, it.usage) for it in found]
+
+
+ours, theirs = map(answers, sys.argv[2:])
+assert ours == theirs, (ours, theirs)
+print("the same numbers")
