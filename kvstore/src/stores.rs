@@ -89,6 +89,15 @@ impl Stores {
         self.open.iter().map(Store::stats).chain(closed).collect()
     }
 
+    /// About how many blocks each tenant has in each tier of each store.
+    pub fn tenants(&self) -> Vec<(protocol::block::Tier, protocol::id::TenantId, u64)> {
+        let tiers = self
+            .open
+            .iter()
+            .flat_map(|it| it.engines.values().map(|it| &it.tier).chain([&it.dram, &it.disk.tier]));
+        tiers.flat_map(|tier| tier.tenants()).collect()
+    }
+
     /// [`BlockEvent::Cleared`] has no namespace, so it also takes the other stores' blocks out of the index.
     fn announce_again(&self, from: usize, out: &mut Vec<Out>) {
         let cleared = |holder| {

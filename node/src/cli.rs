@@ -8,7 +8,10 @@ pub(crate) mod doctor;
 pub(crate) mod keys;
 pub(crate) mod manual;
 pub(crate) mod members;
+#[cfg(test)]
+mod reference;
 pub(crate) mod reload;
 pub(crate) mod status;
+pub(crate) mod top;
 pub(crate) mod usage;
 pub(crate) mod verbs;

@@ -6,6 +6,7 @@ mod engine;
 mod flags;
 mod mock;
 mod nvme;
+mod otlp;
 mod patterns;
 mod placement;
 pub(crate) mod recipe;
@@ -18,6 +19,7 @@ pub(crate) use engine::{EngineConfig, Kind, MODELS_MAX};
 pub(crate) use flags::{JoinArgs, NodeArgs, without_empty_variables};
 pub(crate) use mock::MockSettings;
 pub(crate) use nvme::{NvmeSettings, NvmeSize};
+pub(crate) use otlp::OtlpConfig;
 pub(crate) use patterns::{HostPattern, OriginPattern, host_name};
 pub(crate) use placement::PlacementConfig;
 
@@ -51,6 +53,7 @@ pub(crate) struct Config {
     pub(crate) audit: AuditConfig,
     pub(crate) transfer: transfer::TransferSettings,
     pub(crate) log: LogConfig,
+    pub(crate) otlp: OtlpConfig,
 }
 
 /// `[node]`
@@ -363,7 +366,7 @@ impl Config {
             &mut self.http.tls_key,
             &mut self.cluster.secret_file,
         ];
-        let others = [&mut self.node.data_dir, &mut self.nvme.dir];
+        let others = [&mut self.node.data_dir, &mut self.nvme.dir, &mut self.otlp.key_file];
         for path in http.into_iter().flatten().chain(others) {
             *path = expand(path);
         }

@@ -14,16 +14,14 @@ use crate::events::Events;
 use crate::jobs::Jobs;
 use crate::outdated::Outdated;
 use arc_swap::ArcSwap;
-use axum::extract::{Request, State};
+use axum::Router;
+use axum::extract::Request;
 use axum::http::{StatusCode, Version, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
-use axum::{Json, Router};
+use axum::response::Response;
 use common::CliError;
 use credentials::Credentials;
-use frontend::{Cluster, Loading};
 use protocol::id::RequestId;
-use serde_json::json;
 use serving::Site;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,7 +35,6 @@ const BACKLOG: u32 = 4096;
 /// Bytes that the kernel takes for a connection before its reader must have read. In one of the usual
 /// megabytes a slow reader's progress does not show for minutes, and it looks like one that is gone.
 const SEND_BUFFER: u32 = 128 << 10;
-const LOADING_POLL: Duration = Duration::from_millis(10);
 
 fn bind(listener: Listener, addr: SocketAddr) -> Result<TcpListener, CliError> {
     let listen = || {
@@ -139,39 +136,18 @@ fn sites(routes: &Routes, config: &HttpConfig, credentials: &Credentials) -> [Si
     // With API keys, `/metrics` requires admin access.
     let metrics = if config.has_keys() { guarded.clone() } else { open };
     let access = from_fn_with_state(Arc::new(config.clone()), access::guard);
-    let api = frontend::router(cluster.clone(), credentials.keys.clone(), limits)
-        .layer(from_fn_with_state(cluster, while_loading))
-        .merge(metrics)
-        .layer(access);
+    let api = frontend::guarded_router(cluster, credentials.keys.clone(), limits, |api| {
+        api.merge(metrics).layer(access)
+    });
     let main = if config.admin_listen.is_some() { api } else { api.merge(admin.clone()) };
     [main, admin.merge(guarded)].map(|router| Site::new(router.layer(from_fn(one_host)), idle))
-}
-
-/// While no engine of the cluster serves and one of this node's loads, requests wait for an engine inside the
-/// node. A server can load for many minutes, so they do not wait for that.
-async fn while_loading(
-    State(cluster): State<Arc<dyn Cluster>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    loop {
-        match cluster.loading().filter(|_| request.uri().path() != "/live") {
-            None => return next.run(request).await,
-            Some(Loading::InProcess) => tokio::time::sleep(LOADING_POLL).await,
-            Some(Loading::Server) => {
-                let message = "the node is loading its model; its log shows the progress";
-                let refusal =
-                    error(&request, StatusCode::SERVICE_UNAVAILABLE, "api_error", message);
-                return ([(header::RETRY_AFTER, "5")], refusal).into_response();
-            }
-        }
-    }
 }
 
 /// A process with the same HTTP stack and nothing behind it, on a free loopback port: takes bodies and
 /// answers with about as many bytes as a short answer has. Runs until it is killed.
 #[cfg(feature = "lab")]
 pub(crate) async fn echo() -> Result<(), CliError> {
+    use axum::response::IntoResponse;
     const ANSWER: [u8; 512] = [b'x'; 512];
     const BODY_MAX: usize = 32 << 20;
     let listener = bind(Listener::Http, SocketAddr::from(([127, 0, 0, 1], 0)))?;
@@ -201,24 +177,9 @@ async fn one_host(request: Request, next: Next) -> Response {
     error(&request, StatusCode::BAD_REQUEST, "invalid_request_error", message)
 }
 
-/// As the frontend's errors, in the dialect of the caller.
 fn error(request: &Request, status: StatusCode, kind: &str, message: &str) -> Response {
-    let id = RequestId(common::entropy::<16>().map_or(0, u128::from_le_bytes)).to_string();
-    let path = request.uri().path();
-    let messages =
-        request.headers().contains_key("anthropic-version") || path.starts_with("/v1/messages");
-    let body = match messages {
-        true => json!({
-            "type": "error",
-            "error": { "type": kind, "message": message },
-            "request_id": id,
-        }),
-        false => json!({
-            "error": { "message": message, "type": kind, "param": null, "code": null },
-        }),
-    };
-    let names = [("request-id", id.clone()), ("x-request-id", id)];
-    (status, names, Json(body)).into_response()
+    let id = RequestId(common::entropy::<16>().map_or(0, u128::from_le_bytes));
+    frontend::refusal(id, request, status, kind, message)
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! Logs go to stderr, as text or JSON. Prompts, tokens, salts and keys are never logged.
 
+mod lines;
+
+pub(crate) use lines::flush;
+
 use crate::config::LogConfig;
 use common::CliError;
 use tracing_subscriber::filter::LevelFilter;
@@ -7,9 +11,9 @@ use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
 /// Crates whose name alone is a filter. Any other lone word is taken for a mistyped level.
-const TARGETS: [&str; 16] = [
+const TARGETS: [&str; 17] = [
     "axum", "dynamo", "engine", "frontend", "gossip", "hyper", "kvstore", "libp2p", "model",
-    "quinn", "ractor", "reqwest", "router", "rustls", "tiers", "transfer",
+    "quinn", "ractor", "request", "reqwest", "router", "rustls", "tiers", "transfer",
 ];
 
 /// A level by its own name, or by the name that other programs have for it.
@@ -64,9 +68,10 @@ pub(crate) type FilterHandle = reload::Handle<EnvFilter, Registry>;
 pub(crate) fn start(config: &LogConfig) -> Result<FilterHandle, CliError> {
     let (filter, handle) = reload::Layer::new(configured_filter(config)?);
     let registry = tracing_subscriber::registry().with(filter);
-    // A line that cannot be written is lost. Telling so at the same place would be a panic.
-    let lines =
-        tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
+    std::thread::Builder::new().name("log".into()).spawn(lines::run).map_err(CliError::bug)?;
+    let lines = tracing_subscriber::fmt::layer()
+        .log_internal_errors(false)
+        .with_writer(lines::Lines { waits: true });
     if config.format == "json" {
         registry.with(lines.json()).init();
     } else {

@@ -25,6 +25,7 @@ mod jobs;
 mod limits;
 mod logging;
 mod mirror;
+mod monitor;
 mod outdated;
 mod requests;
 mod startup;
@@ -63,6 +64,7 @@ fn main() {
         }
         Err(error) => Err(CliError::new(error, "raise the limit on threads for this process")),
     };
+    logging::flush();
     match outcome {
         Ok(()) => exit(0),
         Err(fault) if fault.restarts() => fail(&restart(fault)),
@@ -96,6 +98,7 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Start(args) => startup::start(&args).await,
         Command::Join(args) => startup::join(&args).await,
         Command::Status(args) => cli::status::run(&args).await,
+        Command::Top(args) => cli::top::run(&args).await,
         Command::Doctor(args) => cli::doctor::run(args).await,
         Command::Drain(args) => verbs::drain(&args).await,
         Command::Leave(args) => verbs::leave(&args).await,

@@ -4,4 +4,5 @@ pub(crate) mod attempt;
 pub(crate) mod entry;
 pub(crate) mod images;
 pub(crate) mod tally;
+mod timeline;
 pub(crate) mod view;

@@ -221,6 +221,12 @@ pub enum Call {
     Wake(EngineId),
     /// Answered by [`Reply::Models`]. Since version 7.
     Models(Question),
+    /// For a snapshot of the cluster, in steps of so many seconds and with so many of its latest requests.
+    /// Answered by [`Reply::Json`]. Since version 7.
+    Report(u32, u32),
+    /// Explain the request with this id, to its tenant or else to an admin. Answered by [`Reply::Json`].
+    /// Since version 7.
+    Explain(String, Option<TenantId>),
 }
 
 /// What a member knows of its bucket, which need not be that of the others.
@@ -249,4 +255,6 @@ pub enum Reply {
     Bucket(Option<BucketReport>),
     /// About models.
     Models(Answer),
+    /// Only for people to see, so releases may add fields.
+    Json(String),
 }

@@ -31,5 +31,6 @@ pub mod summary;
 pub mod tables;
 pub mod tenant;
 pub mod time;
+pub mod trace;
 pub mod trust;
 pub mod wire;

@@ -109,6 +109,9 @@ pub struct Hints {
     /// How long its client waits.
     #[serde(skip)]
     pub patience: Patience,
+    /// The span under which the engine records its own.
+    #[serde(skip)]
+    pub trace: Option<crate::trace::TraceParent>,
     /// The client's own hints for a policy, as JSON text. They stay on the entry node.
     #[serde(skip)]
     pub custom: Option<String>,
@@ -173,6 +176,8 @@ pub enum StreamItem {
     Ignored(Vec<String>),
     /// The next bytes of the answer to a [`crate::controls::Task`]. Since version 7.
     Output(Vec<u8>),
+    /// Comes after `Started` if blocks were fetched. Since version 7.
+    Fetched(Vec<crate::trace::Fetch>),
     /// The tokens from here on come from another attempt. Only an entry node says it, to its frontend.
     #[serde(skip)]
     Resumed(Box<Resumed>),

@@ -4,7 +4,7 @@ use super::{Node, Tier, node_mut};
 use crate::config::Retention;
 use crate::retain::{Level, Owner};
 use protocol::block::SlotId;
-use protocol::id::NodeId;
+use protocol::id::{NodeId, TenantId};
 use protocol::kv::{Blocks, Row};
 use protocol::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,6 +100,18 @@ impl Tier {
 
     pub(crate) fn owner(&self, slot: SlotId) -> Option<Arc<Owner>> {
         self.node(slot)?.owner.clone()
+    }
+
+    /// Each tenant's blocks. A large tier is sampled, so that counting holds nothing up.
+    pub(crate) fn tenants(&self) -> impl Iterator<Item = (protocol::block::Tier, TenantId, u64)> {
+        const SAMPLES: u32 = 4096;
+        let (slots, mut counts) = (self.pool.counts().total(), BTreeMap::<_, u64>::new());
+        let step = slots.div_ceil(SAMPLES).max(1);
+        let nodes = (0..slots).step_by(step as usize).filter_map(|slot| self.node(SlotId(slot)));
+        for owner in nodes.filter_map(|it| it.owner.as_deref()) {
+            *counts.entry(&owner.tenant).or_default() += u64::from(step);
+        }
+        counts.into_iter().map(|(tenant, blocks)| (self.name, tenant.clone(), blocks))
     }
 
     pub(crate) fn level(&self, slot: SlotId) -> Option<Level> {

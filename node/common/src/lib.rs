@@ -4,6 +4,7 @@
 pub mod address;
 mod error;
 pub mod files;
+pub mod generated;
 pub mod http;
 pub mod print;
 

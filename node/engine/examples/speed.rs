@@ -38,6 +38,7 @@ fn submit(engine: &Resident, first_slot: u32, prompt: usize, answer: u32) -> Rec
         priority: 0,
         arrived: Instant::now(),
         serving_node: NodeId([0; 32]),
+        trace: None,
         sink,
         guard: Box::new(()),
     };

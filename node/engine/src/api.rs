@@ -91,6 +91,8 @@ pub struct Job<K = Kv> {
     pub arrived: Instant,
     /// This node, to be told in the stream.
     pub serving_node: NodeId,
+    /// Passed on to a server.
+    pub trace: Option<protocol::trace::TraceParent>,
     /// Where the stream goes. While it is full the sequence pauses; when it is closed the sequence
     /// is removed within one step.
     pub sink: Sender<StreamItem>,

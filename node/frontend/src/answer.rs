@@ -1,11 +1,14 @@
 //! One request's answer as it comes: placing, the token stream, the end, the times.
 
 use crate::cluster::{Cluster, Served};
+use crate::error::{ApiError, Dialect};
+use crate::journal::Recording;
 use crate::misses::Miss;
 use crate::nvext::outcome::{CONTROLS, Outcome, Verdict};
 use crate::nvext::{Extra, Told};
 use crate::prompt::cache::{PrefixCache, Tokenised};
 use crate::stream::{Ending, Piece, Reason, Step, Translator, Usage};
+use crate::{Ended, Histogram};
 use futures::future::BoxFuture;
 use model::Processor;
 use protocol::id::{NodeId, RequestId};
@@ -52,6 +55,7 @@ pub(crate) struct Untold {
     pub(crate) running: Option<Arc<dyn Send + Sync>>,
     /// The client has said that it will call again soon, also without a tool call.
     pub(crate) returns: bool,
+    pub(crate) recording: Recording,
 }
 
 /// A prompt whose answer the next turn may go on from.
@@ -95,7 +99,17 @@ pub(crate) struct Answer {
     spoken: Spoken,
     arrived: Instant,
     returns: bool,
+    /// Until the answer has ended.
+    recording: Option<Recording>,
+    last_token: Option<Instant>,
+    gaps: Histogram,
     _running: Option<Arc<dyn Send + Sync>>,
+}
+
+impl Drop for Answer {
+    fn drop(&mut self) {
+        self.record(None, self.translator.usage());
+    }
 }
 
 impl Answer {
@@ -108,7 +122,7 @@ impl Answer {
         untold: Untold,
         arrived: Instant,
     ) -> Self {
-        let Untold { extra, hints, miss, spoken, running, returns } = untold;
+        let Untold { extra, hints, miss, spoken, running, returns, recording } = untold;
         let prompt_tokens = if extra.prompt_token_ids {
             prompt.tokens.iter().map(|token| token.0).collect()
         } else {
@@ -131,6 +145,9 @@ impl Answer {
             spoken,
             arrived,
             returns,
+            recording: Some(recording),
+            last_token: None,
+            gaps: Histogram::default(),
             _running: running,
         }
     }
@@ -193,9 +210,8 @@ impl Answer {
     }
 
     fn take(&mut self, item: StreamItem) {
-        if matches!(&item, StreamItem::Tokens(_)) && self.told.ttft.is_none() {
-            self.told.ttft = Some(self.elapsed());
-        }
+        let before = self.translator.usage().output;
+        let has_tokens = matches!(&item, StreamItem::Tokens(_));
         if let StreamItem::Resumed(resumed) = &item {
             if resumed.kept == 0 && self.translator.usage().output > 0 {
                 self.translator.restart();
@@ -216,6 +232,9 @@ impl Answer {
         let by_engine = matches!(&item, StreamItem::Finished(_));
         let mut pieces = Vec::new();
         let step = self.translator.push(item, &mut pieces);
+        if has_tokens {
+            self.time_tokens(self.translator.usage().output.saturating_sub(before));
+        }
         if let Step::Began(started) = &step {
             self.told.queue = started.queued;
             self.miss.found(started.prompt, &self.told.serving_node, &self.told.outcome);
@@ -237,6 +256,13 @@ impl Answer {
                     self.spoken.ended(&ending);
                 }
                 self.tell_ending(&ending);
+                let finish = match ending.reason {
+                    Reason::Stop | Reason::StopString(_) => "stop",
+                    Reason::ToolCalls => "tool_calls",
+                    Reason::Length | Reason::ContextFull => "length",
+                };
+                self.recording.iter().for_each(|it| _ = it.with(|it| it.finish = Some(finish)));
+                self.record(Some(Ended::Ok), ending.usage);
                 self.told.sources = ending.usage.sources;
                 if let Reason::StopString(text) = &ending.reason {
                     self.told.stop_reason = Some(text.clone());
@@ -248,9 +274,40 @@ impl Answer {
             }
             Step::Failed(refusal) => {
                 self.source = Source::Over;
+                let status = ApiError::from(refusal.clone()).status(Dialect::OpenAi).as_u16();
+                self.record(
+                    Some(if self.began { Ended::Failed } else { Ended::of_error(status) }),
+                    self.translator.usage(),
+                );
                 self.queue.push_back(Next::Failed(refusal, self.translator.usage()));
             }
         }
+    }
+
+    /// Tokens that come together share the time since the last one.
+    fn time_tokens(&mut self, count: u32) {
+        let now = Instant::now();
+        match self.last_token {
+            Some(_) if count == 0 => return,
+            Some(last) => self.gaps.observe(now - last, count.into()),
+            None => {
+                self.told.ttft = Some(self.elapsed());
+                self.recording
+                    .iter()
+                    .for_each(|it| _ = it.with(|it| it.ttft = it.ttft.or(Some(now - it.arrived))));
+            }
+        }
+        self.last_token = Some(now);
+    }
+
+    /// Adds the answer to its request's record, once. A request with several choices ends as its worst one.
+    fn record(&mut self, ended: Option<Ended>, usage: Usage) {
+        let Some(recording) = self.recording.take() else { return };
+        recording.with(|it| {
+            it.gaps.add(&self.gaps);
+            (it.ended, it.output) = (it.ended.max(ended), it.output.saturating_add(usage.output));
+            it.prompt = if it.prompt.total() == 0 { usage.sources } else { it.prompt };
+        });
     }
 
     /// Only the frontend knows whether an answer calls tools, and so when its blocks are needed again.

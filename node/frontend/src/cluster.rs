@@ -65,6 +65,25 @@ pub trait Cluster: Send + Sync + 'static {
         Counted::default()
     }
 
+    /// Where this node's requests are recorded.
+    fn journal(&self) -> Arc<crate::Journal> {
+        Arc::default()
+    }
+
+    /// Asks the other members what [`crate::Journal::explain`] says there.
+    fn explain(
+        &self,
+        _id: String,
+        _tenant: Option<TenantId>,
+    ) -> BoxFuture<'static, Option<serde_json::Value>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// Whether this key opens the admin routes.
+    fn is_admin_key(&self, _key: &str) -> bool {
+        false
+    }
+
     /// Has `forget` called for each purge, until it returns false.
     fn on_purge(&self, _forget: Forget) {}
 
@@ -213,6 +232,8 @@ pub struct Want {
     pub usual_class: Option<String>,
     /// Its own targets and labels (`nvext.router`, `nvext.routing_constraints`).
     pub needs: protocol::plan::Needs,
+    /// Takes its class and its attempts.
+    pub record: crate::SharedRecord,
 }
 
 /// A request that found its place.

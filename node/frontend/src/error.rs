@@ -135,7 +135,7 @@ impl ApiError {
         Self { retry_after: Some(1), ..Self::new(Kind::NoTarget, message) }
     }
 
-    fn status(&self, dialect: Dialect) -> StatusCode {
+    pub(crate) fn status(&self, dialect: Dialect) -> StatusCode {
         let overloaded = StatusCode::from_u16(529).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
         match (self.kind, dialect) {
             (Kind::Invalid | Kind::TooLong { .. } | Kind::NoPrevious, _) => StatusCode::BAD_REQUEST,

@@ -265,14 +265,8 @@ impl Keys {
         if !ring.is_closed() {
             return Ok(ring.caller(&TenantId::local(), String::new(), &[]));
         }
-        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let bearer = text(header::AUTHORIZATION).and_then(|value| {
-            let (scheme, key) = value.split_once(' ')?;
-            scheme.eq_ignore_ascii_case("bearer").then(|| key.trim())
-        });
-        let given = [text(header::HeaderName::from_static("x-api-key")), bearer];
         let mut why = "an API key is needed: send it as `Authorization: Bearer KEY` or `x-api-key`";
-        for key in given.into_iter().flatten().filter(|key| !key.is_empty()) {
+        for key in given(headers) {
             match ring.admit(key, now) {
                 Ok(caller) => return Ok(caller),
                 Err(refusal) => why = refusal,
@@ -280,6 +274,19 @@ impl Keys {
         }
         Err(ApiError::new(Kind::Unauthorised, why))
     }
+}
+
+/// The keys that a request carries.
+pub(crate) fn given(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let bearer = text(header::AUTHORIZATION).and_then(|value| {
+        let (scheme, key) = value.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then(|| key.trim())
+    });
+    [text(header::HeaderName::from_static("x-api-key")), bearer]
+        .into_iter()
+        .flatten()
+        .filter(|key| !key.is_empty())
 }
 
 fn read(specs: &[TenantSpec], former: Option<&File>) -> Result<File, KeyError> {

@@ -20,9 +20,7 @@ const LAST: usize = 4;
 const MEMORY: u64 = 64 << 20;
 /// What a session takes beside its prompts.
 const SESSION_BYTES: usize = 1024;
-/// Requests that can be asked about.
-const REQUESTS: u64 = 4096;
-/// How long.
+/// How long earlier prompts are kept.
 const REMEMBERED: Duration = Duration::from_secs(3600);
 /// Tokens shown on either side of a divergence.
 const AROUND: usize = 16;
@@ -40,16 +38,14 @@ struct Earlier {
 
 type Session = Arc<Mutex<Vec<Earlier>>>;
 
-/// What is known of the latest requests.
+/// The latest prompts of each session.
 #[derive(Clone)]
 pub(crate) struct Misses {
     sessions: moka::sync::Cache<(TenantId, SessionId), Session>,
-    requests: moka::sync::Cache<RequestId, (TenantId, Arc<Miss>)>,
 }
 
 /// What is known of one request.
 pub(crate) struct Miss {
-    request: RequestId,
     session: Option<SessionId>,
     tokens: usize,
     /// Volatile lines that were left out of the prompt.
@@ -93,9 +89,7 @@ impl Misses {
             .max_capacity(MEMORY)
             .time_to_live(REMEMBERED)
             .build();
-        let requests =
-            moka::sync::Cache::builder().max_capacity(REQUESTS).time_to_live(REMEMBERED).build();
-        Self { sessions, requests }
+        Self { sessions }
     }
 
     /// Takes down a prompt that is about to be served.
@@ -126,38 +120,28 @@ impl Misses {
             self.sessions.insert(key, earlier);
             compared
         });
-        let miss = Arc::new(Miss {
-            request: prompt.id,
+        Arc::new(Miss {
             session: prompt.session.clone(),
             tokens: prompt.tokens.len(),
             omitted: omitted.iter().take(OMITTED).map(|line| line.to_string()).collect(),
             compared,
             found: OnceLock::new(),
-        });
-        self.requests.insert(prompt.id, (prompt.tenant.clone(), miss.clone()));
-        miss
+        })
     }
 
-    /// Forgets the prompts that a purge is about. One by prefix takes all of its tenant.
     pub(crate) fn forget(&self, purged: &Blocks) {
-        let matches = |tenant: &TenantId, session: Option<&SessionId>| match purged {
-            Blocks::Prefix(of, _) => of == tenant,
-            _ => Blocks::of_owner(tenant, session).contains(purged),
-        };
-        for (key, _) in self.sessions.iter().filter(|(key, _)| matches(&key.0, Some(&key.1))) {
+        for (key, _) in self.sessions.iter().filter(|(key, _)| covers(purged, &key.0, Some(&key.1)))
+        {
             self.sessions.invalidate(&*key);
         }
-        let requests = self.requests.iter();
-        for (id, _) in requests.filter(|(_, (tenant, miss))| matches(tenant, miss.session.as_ref()))
-        {
-            self.requests.invalidate(&*id);
-        }
     }
+}
 
-    /// What is known of a tenant's request.
-    pub(crate) fn of(&self, tenant: &TenantId, request: &RequestId) -> Option<Arc<Miss>> {
-        let (owner, miss) = self.requests.get(request)?;
-        (owner == *tenant).then_some(miss)
+/// Whether a purge is about a session's prompts. One by prefix takes all of its tenant.
+pub(crate) fn covers(purged: &Blocks, tenant: &TenantId, session: Option<&SessionId>) -> bool {
+    match purged {
+        Blocks::Prefix(of, _) => of == tenant,
+        _ => Blocks::of_owner(tenant, session).contains(purged),
     }
 }
 
@@ -225,7 +209,7 @@ impl Miss {
     }
 
     /// The answer to the question.
-    pub(crate) fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self, shows_text: bool) -> Value {
         let compared = self.compared.as_ref().map(|compared| {
             json!({
                 "request": compared.with.to_string(),
@@ -235,6 +219,9 @@ impl Miss {
         });
         let parting = self.compared.as_ref().and_then(|compared| {
             let (before, after) = compared.parting.as_ref()?;
+            if !shows_text {
+                return Some(json!({ "token": compared.shared, "within": GRANULE }));
+            }
             Some(json!({
                 "token": compared.shared,
                 "within": GRANULE,
@@ -254,14 +241,13 @@ impl Miss {
             })
         });
         json!({
-            "request": self.request.to_string(),
             "session": self.session.as_ref().map(SessionId::as_str),
             "prompt_tokens": self.tokens,
             "compared_with": compared,
             "first_divergence": parting,
             "found": found,
-            "omitted_lines": self.omitted,
-            "verdict": self.verdict() + &self.advice(),
+            "omitted_lines": if shows_text { &self.omitted[..] } else { &[] },
+            "verdict": if shows_text { self.verdict() + &self.advice() } else { self.verdict() },
         })
     }
 
@@ -279,6 +265,23 @@ impl Miss {
             advice += &format!(" Left out by http.volatile_lines: {:?}.", self.omitted);
         }
         advice
+    }
+
+    /// The verdict in a few words; `None` before it is served, and if all but its end was cached.
+    pub(crate) fn cause(&self) -> Option<String> {
+        let sources =
+            self.found.get().map(|it| it.sources).filter(|it| it.computed as usize > GRANULE)?;
+        Some(match &self.compared {
+            None if self.session.is_none() => "no session id".into(),
+            None => "first of its session here".into(),
+            Some(it) if sources.cached() as usize + GRANULE < it.shared => {
+                "evicted, or holder unknown".into()
+            }
+            Some(Compared { parting: Some(_), shared, .. }) => {
+                format!("diverges at token {shared}")
+            }
+            Some(_) => "new tokens only".into(),
+        })
     }
 
     /// In one sentence.

@@ -1,9 +1,11 @@
 //! The HTTP surface: paths to handlers, bodies to answers.
 
+mod answering;
 mod body;
 mod choices;
 mod kept;
 mod layouts;
+mod loading;
 mod missed;
 mod models;
 mod openapi;
@@ -15,13 +17,15 @@ mod task;
 mod tokens;
 mod unknown;
 
-use crate::ahead::{self, Ahead, Said};
-use crate::answer::{Answer, Next, Spoken, Untold};
+pub use unknown::refusal;
+
+use crate::ahead;
 use crate::ask::Ask;
 use crate::bodies::Bodies;
 use crate::cluster::{Cluster, Counted, ServedModel};
 use crate::constraint;
 use crate::error::{ApiError, Dialect, Kind};
+use crate::journal::{self, Journal, Recording};
 use crate::keeper::{self, Keeper, Remembered};
 use crate::keys::{Caller, Keys};
 use crate::misses::Misses;
@@ -33,12 +37,11 @@ use crate::prompt::session::Session;
 use crate::prompt::{self, Prepared, Who};
 use crate::responses::record::Wanted;
 use crate::seal::Seal;
-use crate::sse;
-use crate::stream::{Ending, Piece, Translator};
 use crate::volatile::VolatileLines;
 use axum::body::{Body, Bytes};
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::{MethodRouter, get, post};
 use protocol::hash::{ClientSalt, RoutingKey};
@@ -48,7 +51,7 @@ use protocol::prompt::Refusal;
 use protocol::site::Home;
 use protocol::trust::UnixTime;
 use serde_json::{Value, json};
-use speech::{Endpoint, Speech, Style};
+use speech::{Endpoint, Style};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -109,6 +112,7 @@ struct App {
     bodies: Bodies,
     remembered: Remembered,
     misses: Misses,
+    journal: Arc<Journal>,
     layouts: layouts::Layouts,
     /// Prefills ahead of the next turn.
     ahead: Arc<Semaphore>,
@@ -123,9 +127,20 @@ struct App {
 /// The HTTP surface of a node: everything but `/metrics` and `/admin`. All of `/v1`, and what works
 /// on tokens, is for holders of `keys`.
 pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axum::Router {
+    guarded_router(cluster, keys, limits, |routes| routes)
+}
+
+/// The same with the routes and layers that `guard` adds. Requests that those refuse are recorded too.
+pub fn guarded_router(
+    cluster: Arc<dyn Cluster>,
+    keys: Arc<Keys>,
+    limits: Limits,
+    guard: impl FnOnce(axum::Router) -> axum::Router,
+) -> axum::Router {
     let limits = Limits { heartbeat: limits.heartbeat.min(Duration::from_secs(15)), ..limits };
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     let app = Arc::new(App {
+        journal: cluster.journal(),
         cluster,
         keys,
         cache: Arc::new(PrefixCache::new(limits.cache_bytes / 4 * 3)),
@@ -143,13 +158,15 @@ pub fn router(cluster: Arc<dyn Cluster>, keys: Arc<Keys>, limits: Limits) -> axu
     app.cluster
         .on_purge(Box::new(move |blocks| weak.upgrade().map(|app| app.forget(blocks)).is_some()));
     let add = |router: axum::Router<Arc<App>>, (path, methods)| router.route(path, methods);
-    routes()
+    let api = routes()
         .into_iter()
         .fold(axum::Router::new(), add)
         .method_not_allowed_fallback(unknown::method)
         .fallback(unknown::path)
         .layer(tower_http::catch_panic::CatchPanicLayer::custom(panicked))
-        .with_state(app)
+        .layer(from_fn_with_state(app.cluster.clone(), loading::wait))
+        .with_state(app.clone());
+    guard(api).layer(from_fn_with_state(app.journal.clone(), journal::record))
 }
 
 /// The answer where a handler panicked.
@@ -170,19 +187,19 @@ fn routes() -> Vec<(&'static str, MethodRouter<Arc<App>>)> {
         ("/detokenize", post(tokens::detokenize)),
         ("/v1/models", get(models::list)),
         ("/v1/models/{*id}", get(models::one)),
-        ("/v1/chat/completions", post(chat)),
-        ("/v1/completions", post(completions)),
+        ("/v1/chat/completions", generating(Endpoint::Chat)),
+        ("/v1/completions", generating(Endpoint::Completions)),
         ("/v1/embeddings", post(pooling::embed)),
         ("/v1/rerank", post(pooling::rerank)),
-        ("/v1/responses", post(responses)),
-        ("/v1/responses/compact", post(compact)),
+        ("/v1/responses", generating(Endpoint::Responses)),
+        ("/v1/responses/compact", generating(Endpoint::Compact)),
         ("/v1/responses/input_tokens", post(tokens::count_responses)),
         ("/v1/responses/{id}", get(kept::one).delete(kept::delete)),
         ("/v1/responses/{id}/input_items", get(kept::input_items)),
         ("/v1/requests/{id}/why-miss", get(missed::why)),
         ("/v1/kv/prefetch", post(prefetch::start)),
         ("/v1/kv/prefetch/{id}", axum::routing::delete(prefetch::cancel)),
-        ("/v1/messages", post(messages)),
+        ("/v1/messages", generating(Endpoint::Messages)),
         ("/v1/messages/count_tokens", post(tokens::count_messages)),
     ]
 }
@@ -212,37 +229,24 @@ async fn health(State(app): State<Arc<App>>) -> Response {
     response
 }
 
-async fn chat(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
-    serve(app, Endpoint::Chat, headers, body).await
-}
-
-async fn completions(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
-    serve(app, Endpoint::Completions, headers, body).await
-}
-
-async fn messages(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
-    serve(app, Endpoint::Messages, headers, body).await
-}
-
-async fn responses(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
-    serve(app, Endpoint::Responses, headers, body).await
-}
-
-async fn compact(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
-    serve(app, Endpoint::Compact, headers, body).await
+fn generating(endpoint: Endpoint) -> MethodRouter<Arc<App>> {
+    post(move |app, recording, headers, body| serve(app, endpoint, recording, headers, body))
 }
 
 async fn serve(
     State(app): State<Arc<App>>,
     endpoint: Endpoint,
+    Extension(recording): Extension<Recording>,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
     let caller = app.admit(&headers);
     let id = Home::request(caller.as_ref().ok().and_then(|it| it.home), app.cluster.fresh_id());
     let mut counted = Counted::default();
-    let answer =
-        async { app.generate(endpoint, (&id, caller?), &headers, body, &mut counted).await }.await;
+    let answer = async {
+        app.generate(endpoint, (&id, caller?), (&headers, body), &recording, &mut counted).await
+    }
+    .await;
     let refuse = |error: ApiError| {
         error.about(endpoint.prompt_field()).response(endpoint.dialect(), &id.to_string())
     };
@@ -305,6 +309,7 @@ impl App {
     /// Drops the text that a purge is about. The caches of bodies and tokens do not know whose it is.
     fn forget(&self, blocks: &Blocks) {
         self.misses.forget(blocks);
+        self.journal.forget(blocks);
         self.cache.clear();
         self.bodies.clear();
         self.remembered.invalidate_all();
@@ -399,10 +404,11 @@ impl App {
         self: &Arc<Self>,
         endpoint: Endpoint,
         (id, caller): (&RequestId, Caller),
-        headers: &HeaderMap,
-        body: Body,
+        (headers, body): (&HeaderMap, Body),
+        recording: &Recording,
         counted: &mut Counted,
     ) -> Result<Response, ApiError> {
+        recording.admitted(*id, &caller.id);
         let (arrived, tenant) = (Instant::now(), Arc::new(caller));
         let (body, held) = body::read(headers, body, &self.limits, &self.receiving).await?;
         let keeper = self.keeper(&tenant.id);
@@ -432,15 +438,12 @@ impl App {
         };
         let mut ready = self.resolved(bytes, &tenant, read, prepare).await?;
         drop(held);
+        recording.with(|it| {
+            (it.model, it.session) =
+                (ready.served.name.clone(), ready.prepared.prompt.session.clone())
+        });
         self.settle(&mut ready).await?;
         self.charge(&tenant, ready.prepared.shape.prompt_tokens, counted)?;
-        tracing::debug!(
-            request = %id,
-            model = ready.served.name,
-            tokens = ready.prepared.prompt.tokens.len(),
-            stream = ready.ask.stream,
-            "serving"
-        );
         if let Some(session) =
             ready.prepared.prompt.session.clone().filter(|_| ready.ask.nvext.is_compacted)
         {
@@ -449,7 +452,7 @@ impl App {
         }
         let payer = (tenant.key.clone(), counted.running.take().map(Arc::from));
         if ready.ask.extensions.more_choices == 0 {
-            return self.answer(id, ready, keeper, payer, arrived).await;
+            return self.answer(id, ready, keeper, payer, recording, arrived).await;
         }
         let answers = (0..=ready.ask.extensions.more_choices).map(|nth| {
             let mut ready = ready.clone();
@@ -458,7 +461,7 @@ impl App {
                 (prompt.id, prompt.sampling.seed) =
                     (self.request(), prompt.sampling.seed ^ u64::from(nth));
             }
-            self.answer(id, ready, keeper.clone(), payer.clone(), arrived)
+            self.answer(id, ready, keeper.clone(), payer.clone(), recording, arrived)
         });
         choices::merge(futures::future::try_join_all(answers).await?, ready.ask.stream).await
     }
@@ -500,94 +503,6 @@ impl App {
         let failed = |_| ApiError::new(Kind::Failed, "compiling the schema failed unexpectedly");
         ready.prepared.prompt.constraint = Some(settled.map_err(failed)??);
         Ok(())
-    }
-
-    async fn answer(
-        &self,
-        id: &RequestId,
-        ready: Ready,
-        keeper: Keeper,
-        (api_key, running): (String, Option<Arc<dyn Send + Sync>>),
-        arrived: Instant,
-    ) -> Result<Response, ApiError> {
-        let Ready { ask, style, served, key, prepared } = ready;
-        let extra = ask.nvext.extra;
-        let want = crate::Want {
-            key: Some(api_key),
-            has_quota: running.is_some(),
-            in_bytes: served.model.is_stand_in(),
-            may_cut: !ask.stop.is_empty()
-                || ask.extensions.text.stop_patterns.is_some()
-                || !ask.parallel_calls,
-            budget: prepared.budget,
-            ..ask.nvext.want(ask.stream)
-        };
-        let prompt = prepared.shape.prompt_tokens;
-        let mut ahead = prepared.prompt.hints.speculative_prefill.then(|| {
-            let session = Session {
-                id: prepared.prompt.session.clone(),
-                parent: prepared.prompt.hints.parent.clone(),
-                ..Session::default()
-            };
-            Ahead {
-                cluster: self.cluster.clone(),
-                cache: self.cache.clone(),
-                permits: self.ahead.clone(),
-                ask: ask.clone(),
-                served: served.clone(),
-                key,
-                tenant: prepared.prompt.tenant.clone(),
-                session,
-                priority: prepared.prompt.hints.priority,
-                said: Said::default(),
-            }
-        });
-        let translator = Translator::new(served.model.tokenizer(), prepared.shape);
-        let miss = self.misses.note(&prepared.prompt, &ask.omitted, served.model.tokenizer());
-        let spoken = Spoken {
-            cache: self.cache.clone(),
-            model: served.model.clone(),
-            prompt: prepared.tokenised,
-        };
-        let returns = ask.nvext.hints.total_requests > Some(1);
-        let told = Untold { extra, hints: prepared.outcomes, miss, spoken, running, returns };
-        let mut answer =
-            Answer::new(&self.cluster, prepared.prompt, want, translator, told, arrived);
-        let model = ask.model.clone().unwrap_or(served.name);
-        let now = self.cluster.now_unix();
-        let mut speech = Speech::new(style, &ask, id.to_string(), model, now, prompt);
-        if !ask.stream {
-            let (pieces, ending, nvext) = collect(&mut answer).await?;
-            if let Some(mut ahead) = ahead.take() {
-                pieces.iter().for_each(|piece| ahead.piece(piece));
-                ahead.ended(&ending);
-            }
-            if answer.controls_applied() {
-                speech.confirm_controls();
-            }
-            let mut body = speech.body(&pieces, &ending, nvext);
-            if let Some(record) = speech.record(&body) {
-                speech.kept(&mut body, &keeper.keep(record).await);
-            }
-            return Ok(json_response(&body));
-        }
-        if let Ok(first) = tokio::time::timeout(self.limits.commit_after, answer.first()).await {
-            first?;
-        }
-        Ok(sse::response(answer, speech.writer(), keeper, ahead, self.limits.heartbeat))
-    }
-}
-
-/// The whole answer. The connection drops this future when the client goes away.
-async fn collect(answer: &mut Answer) -> Result<(Vec<Piece>, Ending, Option<Value>), ApiError> {
-    let mut pieces = Vec::new();
-    loop {
-        match answer.next().await {
-            Next::Began(_) => pieces.clear(),
-            Next::Piece(piece) => pieces.push(piece),
-            Next::Ended(ending, nvext) => return Ok((pieces, ending, nvext)),
-            Next::Failed(refusal, _) => return Err(refusal.into()),
-        }
     }
 }
 

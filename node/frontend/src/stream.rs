@@ -206,6 +206,7 @@ impl Translator {
             StreamItem::Resumed(_)
             | StreamItem::Ignored(_)
             | StreamItem::Output(_)
+            | StreamItem::Fetched(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => Step::More,

@@ -139,9 +139,17 @@ impl Gossip {
         std::iter::once(self.own_view()).chain(self.all_members().map(|(_, it)| it.view()))
     }
 
-    /// Batches of others that exist and have not reached the index: its lag.
+    /// Batches of others that exist and have not reached the index.
     pub fn behind(&self) -> u64 {
         self.members.values().map(|member| member.replica.behind()).sum()
+    }
+
+    /// For how long the index has lacked changes that a living member is known to have made.
+    pub fn lag(&self, now: Time) -> protocol::time::Span {
+        let replicas = self.members.values().filter(|it| it.is_live()).map(|it| &it.replica);
+        now.since(
+            replicas.filter(|it| it.has_gap()).filter_map(|it| it.gap_since).min().unwrap_or(now),
+        )
     }
 
     /// What other sites are to know of this node's prefixes.

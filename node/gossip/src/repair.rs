@@ -145,6 +145,7 @@ impl Gossip {
             return;
         };
         let replica = &mut member.replica;
+        replica.gap_since = replica.has_gap().then(|| replica.gap_since.unwrap_or(now));
         if !replica.has_gap() {
             replica.ask_at = None;
             replica.asked = None;

@@ -38,6 +38,8 @@ pub(crate) struct Replica {
     assembly: Option<Snapshot>,
     /// When to ask (again) for what is missing.
     pub(crate) ask_at: Option<Time>,
+    /// Since when something is known to be missing.
+    pub(crate) gap_since: Option<Time>,
     pub(crate) asked: Option<Asked>,
     pub(crate) attempts: u32,
     pub(crate) mending: Mending,
@@ -95,6 +97,7 @@ impl Replica {
             ring: Ring::new(keep),
             assembly: None,
             ask_at: None,
+            gap_since: None,
             asked: None,
             attempts: 0,
             mending: Mending::default(),

@@ -31,6 +31,9 @@ const CALL_WITHIN: Duration = Duration::from_secs(90);
 const TURNS_BEFORE: u32 = 4;
 const TURNS_AFTER: u32 = 2;
 
+/// Sessions that take turns after the demo.
+const STAY_SESSIONS: u32 = 100;
+
 /// How to run the demo.
 #[derive(Debug, Clone)]
 pub struct DemoOptions {
@@ -39,7 +42,7 @@ pub struct DemoOptions {
     /// Model; none takes the node's default.
     pub model: Option<String>,
     /// Whether the nodes are left running for the caller (changes only what is printed).
-    pub keep: bool,
+    pub stay: bool,
     /// Seed of the agents.
     pub seed: u64,
     /// Longest time of the whole demo.
@@ -60,7 +63,7 @@ impl DemoOptions {
         Self {
             binary: binary.into(),
             model: None,
-            keep: false,
+            stay: false,
             seed: 1,
             within: Duration::from_secs(240),
             env: Vec::new(),
@@ -110,6 +113,41 @@ pub async fn demo(options: &DemoOptions, out: &mut (dyn Write + Send)) -> Result
         demo = run => demo.unwrap_or_else(|_| Err(LoadError::TooLong(options.within.as_secs()))),
         () = interrupted() => Err(LoadError::Interrupted),
     }
+}
+
+/// Restarts the node that was killed, prints the console's address, and has one team of agents after another work.
+pub async fn stay(
+    options: &DemoOptions,
+    fleet: &mut Fleet,
+    out: &mut (dyn Write + Send),
+) -> Result<(), LoadError> {
+    for index in 0..NODES {
+        if !fleet.node(index).running() {
+            fleet.node_mut(index).restart().await?;
+        }
+    }
+    let (http, binary, mut screen) =
+        (fleet.node(0).http(), options.binary.display(), Screen::new(out));
+    screen.line(&format!(
+        "The console is at {http}/console, and in a terminal: {binary} top --node {http}"
+    ))?;
+    let (client, agents) = (
+        Client::new(CALL_WITHIN)?,
+        AgentOptions { pause_mean: Duration::from_secs(2), ..options.agents() },
+    );
+    let (model, entries) = (
+        served_model(&client, fleet).await?,
+        fleet.nodes().iter().map(|it| it.http().to_owned()).collect(),
+    );
+    let (driver, unread) = (
+        Driver::new(client, entries, model, &agents.preamble()).await?,
+        tokio::sync::mpsc::channel(1).0,
+    );
+    // The first one has run already.
+    for plan in agents.sessions(STAY_SESSIONS).into_iter().cycle().skip(1) {
+        driver.session(plan, &unread).await;
+    }
+    Ok(())
 }
 
 async fn phases(options: &DemoOptions, screen: &mut Screen<'_>) -> Result<Demo, LoadError> {
@@ -247,10 +285,10 @@ fn next_steps(
     model: &str,
     screen: &mut Screen<'_>,
 ) -> Result<(), LoadError> {
-    let alive = demo.fleet.nodes().iter().find(|node| node.running()).filter(|_| options.keep);
+    let alive = demo.fleet.nodes().iter().find(|node| node.running()).filter(|_| options.stay);
     let http = match alive {
         Some(node) => {
-            screen.phase("the other nodes keep running until Ctrl-C; try one")?;
+            screen.phase("the nodes keep running until Ctrl-C; try one")?;
             node.http().to_owned()
         }
         None => {

@@ -287,6 +287,7 @@ impl World {
             StreamItem::Resumed(_)
             | StreamItem::Ignored(_)
             | StreamItem::Output(_)
+            | StreamItem::Fetched(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => return,

@@ -100,6 +100,7 @@ impl State {
                 In::Purge { call: self.callers.order(caller), blocks, tombstones }
             }
             BlockCall::Stats(caller) => return drop(caller.send(self.stores.machine.stats())),
+            BlockCall::Tenants(caller) => return drop(caller.send(self.stores.machine.tenants())),
             BlockCall::Populate(all, caller) => {
                 return drop(caller.send(self.stores.machine.populate(all)));
             }

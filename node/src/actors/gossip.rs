@@ -79,6 +79,7 @@ impl Actor for Gossip {
         match state.gossip.handle(message) {
             Some(GossipCall::Intervals(it)) => it.apply(state.gossip.machine.config_mut()),
             Some(GossipCall::Trust) => state.follow_trust(),
+            Some(GossipCall::Lag(now, caller)) => drop(caller.send(state.gossip.machine.lag(now))),
             None => {}
         }
         let State { gossip, dispatcher, membership, .. } = state;

@@ -52,6 +52,8 @@ pub(crate) enum GossipCall {
     Intervals(GossipConfig),
     /// The tables have changed who may belong, or the issuing key.
     Trust,
+    /// See [`gossip::Gossip::lag`].
+    Lag(protocol::time::Time, Reply<protocol::time::Span>),
 }
 
 pub(crate) enum BlockCall {
@@ -64,6 +66,8 @@ pub(crate) enum BlockCall {
     /// Apply purges; the node then knows so many.
     Purge(Vec<Blocks>, u64, Reply<Done>),
     Stats(Reply<Vec<kvstore::Stats>>),
+    /// See [`kvstore::Stores::tenants`].
+    Tenants(Reply<Vec<(protocol::block::Tier, protocol::id::TenantId, u64)>>),
     /// See [`kvstore::Stores::populate`].
     Populate(bool, Reply<Option<(StorageId, Vec<protocol::block::SlotId>)>>),
     Disks(Reply<Vec<Arc<NvmeTier>>>),

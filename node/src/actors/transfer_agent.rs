@@ -55,8 +55,9 @@ impl State {
         let context = local.context.clone();
         let admits = move |claims: &[_]| context.may_hold_block(&context.me, claims);
         let transfer = self.services.weights.kv_transfer();
+        let monitor = local.monitor.clone();
         self.fetches.start(op, admits, move |op, progress| async move {
-            let _transfer = transfer;
+            let _held = (transfer, monitor.fetches.begin(&op));
             let Some(pool) = pool else { return };
             if let Some(bucket) = bucket {
                 return bucket.fetch(&op, &pool, deadline, &progress).await;

@@ -1,7 +1,8 @@
 //! `/admin/v1/doctor`. The node checks the machine itself, because a service's limits are not a shell's.
 
 use crate::admin::guard::{Answer, Problem};
-use crate::admin::status::{self, Sources};
+use crate::admin::sources::Sources;
+use crate::admin::status;
 use crate::admin::types::{Check, Diagnosis, Engine};
 use crate::doctor::{machine, peers};
 use axum::Json;

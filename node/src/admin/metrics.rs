@@ -1,9 +1,11 @@
 //! `/metrics`: the parts' plain counters in the OpenMetrics text format.
 
-use crate::admin::status::{Sources, state_name};
+use crate::admin::sources::Sources;
+use crate::admin::status::{self, state_name};
 use crate::admin::types::{CLASSES, tier_name};
 use crate::cluster::members::Members;
 use crate::engines::table::Engines;
+use crate::monitor::series::SOURCES;
 use crate::requests::tally::Tally;
 use axum::extract::State;
 use axum::response::IntoResponse;
@@ -90,8 +92,7 @@ fn requests(registry: &mut Registry, tally: &Tally) {
         "Tokens generated for requests received by this node",
         load(&tally.output),
     );
-    let names = ["gpu", "dram", "nvme", "peer", "computed"];
-    let values = names.into_iter().zip(tally.prompt.iter().map(load));
+    let values = SOURCES.into_iter().zip(tally.prompt.iter().map(load));
     let help = "Prompt tokens by source since start";
     totals(registry, ["input_tokens", "prompt_tokens"], help, "source", values);
 }
@@ -204,12 +205,7 @@ fn retention(registry: &mut Registry, stores: &[kvstore::Stats]) {
         "Blocks that a fetch did not bring and that were sought elsewhere",
         again,
     );
-    let ahead = [
-        ("used", sum(|c| c.prefetch_used)),
-        ("late", sum(|c| c.prefetch_late)),
-        ("wasted", sum(|c| c.prefetch_wasted)),
-        ("failed", sum(|c| c.prefetch_failed)),
-    ];
+    let ahead = super::report::prefetched(stores);
     counters(
         registry,
         "prefetch_blocks",
@@ -253,6 +249,8 @@ fn store(registry: &mut Registry, stores: &[kvstore::Stats]) {
         help,
         stores.iter().map(|it| it.counters.prefill_waits).sum(),
     );
+    let help = "Blocks in DRAM that no longer matched their digest, and were dropped";
+    counter(registry, "dram_corrupt", help, stores.iter().map(|it| it.counters.dram_corrupt).sum());
     gauge(registry, "store_operations", "Block operations in progress", sum(|it| it.operations));
     gauge(registry, "peer_reads", "Block reads by peers in progress", sum(|it| it.reads));
 }
@@ -372,6 +370,19 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
     let names = names.chain(Via::NAMES);
     let values = names.map(|name| (name, used.iter().filter(|it| *it == name).count() as u64));
     labelled(registry, "bulk_paths", "Peers by what carried their last large fetch", "via", values);
+    gauge(
+        registry,
+        "paths_missing",
+        "Peers that cannot be reached, and get no requests",
+        count(|it| it.no_path.into()),
+    );
+    let slower = count(|it| it.bulk.as_ref().is_some_and(|it| it.why.is_some()).into());
+    gauge(
+        registry,
+        "block_paths_degraded",
+        "Peers whose blocks come on a slower path than is configured",
+        slower,
+    );
     let held = paths.iter().filter(|path| path.quarantined_ms.is_some()).count() as u64;
     gauge(registry, "paths_quarantined", "Peers quarantined after failures", held);
     let blocked = count(|path| path.udp_blocked);
@@ -397,7 +408,41 @@ fn paths(registry: &mut Registry, paths: &[PathStats]) {
 pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> impl IntoResponse {
     let (entry, local) = (&sources.requests, &sources.requests.local);
     let mut registry = Registry::with_prefix(PREFIX);
+    let series = local.monitor.series.lock().clone();
+    series.register(&mut registry);
     requests(&mut registry, &entry.tally);
+    let traces = ["sent", "dropped"]
+        .into_iter()
+        .zip(local.monitor.traces.counts.iter().map(|it| it.load(Ordering::Relaxed)));
+    counters(
+        &mut registry,
+        "traces",
+        "Traces for the OTLP collector, by outcome",
+        "result",
+        traces,
+    );
+    let stats = sources.records.stats().await;
+    let warnings = sources
+        .warnings(stats.as_ref().map(|it| &it.0))
+        .map(|(subject, all)| (subject, all.len() as u64));
+    let of_engines = local
+        .engines
+        .all()
+        .into_values()
+        .map(|it| ("engines", status::engine(&it, &local.on_demand).warnings.len() as u64));
+    labelled(
+        &mut registry,
+        "warnings",
+        "Warnings that `status` shows, by subject",
+        "subject",
+        warnings.into_iter().chain(of_engines),
+    );
+    let help = "For how long the block index has lacked changes that a living member is known to have made";
+    registry.register(
+        "index_lag_seconds",
+        help,
+        ConstGauge::new(sources.lag().await.as_ms() / 1e3),
+    );
     let fallbacks = entry.python.load().as_deref().map_or(0, policy::Policy::fallbacks);
     counter(
         &mut registry,
@@ -430,7 +475,7 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> impl IntoRespo
     if let Some(status) = sources.disk().await {
         disk_state(&mut registry, &status);
     }
-    if let Some((held, counted)) = sources.records.stats().await {
+    if let Some((held, counted)) = stats {
         records(&mut registry, &held, &counted);
     }
     let mut text = String::new();

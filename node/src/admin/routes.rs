@@ -3,17 +3,18 @@
 use crate::actors::messages::{FrontendMessage, Routes};
 use crate::admin::blocks::BlockRoutes;
 use crate::admin::guard::{self, Answer, Guard, Problem};
-use crate::admin::status::Sources;
+use crate::admin::sources::Sources;
 use crate::admin::types::{Reloaded, Ticket};
-use crate::admin::{blocks, doctor, explain, keys, members, metrics, status, usage};
+use crate::admin::{
+    blocks, console, doctor, explain, keys, members, metrics, snapshot, status, usage,
+};
 use crate::blocks::removals::Removals;
 use crate::cluster::members::Members;
-use crate::outdated::Outdated;
 use crate::requests::view::View;
 use audit::{Audit, Page};
 use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::StatusCode;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use common::CliError;
@@ -22,30 +23,30 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{mpsc, oneshot};
-use zeroize::Zeroizing;
+
+/// Written by the test in `reference.rs`.
+const OPENAPI: &str = include_str!("../../../docs/reference/admin-openapi.json");
 
 /// Who waits for a reload.
 pub(crate) type ReloadCall = oneshot::Sender<Result<Reloaded, CliError>>;
 
 /// The parts that the routes use; each route gets its own.
 pub(crate) struct Parts {
-    pub(crate) admin_key: Zeroizing<String>,
     pub(crate) view: Arc<View>,
-    pub(crate) audit: Arc<Audit>,
+    pub(crate) sources: Arc<Sources>,
     pub(crate) removals: Arc<Removals>,
     pub(crate) frontend: ActorRef<FrontendMessage>,
     pub(crate) reloads: mpsc::Sender<ReloadCall>,
-    pub(crate) outdated: Outdated,
 }
 
 pub(crate) fn routes(parts: Parts) -> Routes {
-    let Parts { admin_key, view, audit: log, removals, frontend, reloads, outdated } = parts;
+    let Parts { view, sources, removals, frontend, reloads } = parts;
     let (requests, records) = (view.requests.clone(), view.records.clone());
     let guard = Guard {
-        key: blake3::hash(admin_key.as_bytes()),
+        key: view.admin_key,
         keys: requests.tenants.keys.clone(),
         events: requests.events.clone(),
-        audit: log.clone(),
+        audit: sources.audit.clone(),
     };
     let guard = from_fn_with_state(Arc::new(guard), guard::guard);
     let blocks = BlockRoutes {
@@ -54,12 +55,16 @@ pub(crate) fn routes(parts: Parts) -> Routes {
         bucket: requests.local.bucket.clone(),
         events: requests.events.clone(),
         keys: requests.tenants.keys.clone(),
-        records: records.clone(),
+        records,
     };
-    let sources = Arc::new(Sources { requests, records, audit: log, outdated });
     let members = &sources.requests.local.members;
     let admin = Router::new()
         .route("/admin/v1/status", get(status::serve).with_state(sources.clone()))
+        .route(
+            "/admin/v1/snapshot",
+            get(snapshot::serve).with_state((sources.clone(), snapshot::Cache::default())),
+        )
+        .route("/admin/v1/openapi.json", get(([("content-type", "application/json")], OPENAPI)))
         .route("/admin/v1/doctor", post(doctor::serve).with_state(sources.clone()))
         .route("/admin/v1/ticket", get(ticket).with_state(members.clone()))
         .route("/admin/v1/route/explain", post(explain::serve).with_state(view.clone()))
@@ -73,13 +78,19 @@ pub(crate) fn routes(parts: Parts) -> Routes {
         .merge(keys::routes(sources.requests.clone()))
         .route_layer(DefaultBodyLimit::disable())
         .route_layer(from_fn_with_state(sources.requests.config.clone(), guard::read_body))
-        .route_layer(guard.clone());
+        .route_layer(guard.clone())
+        .route(
+            "/console",
+            get(()).route_layer(guard.clone()).route_layer(map_response(console::page)),
+        );
     let metrics = Router::new().route("/metrics", get(metrics::serve)).with_state(sources);
     Routes { cluster: view, admin, metrics: [metrics.clone(), metrics.route_layer(guard)] }
 }
 
 #[derive(Deserialize)]
-struct AuditFile {
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct AuditFile {
+    /// The number of its first entry.
     file: Option<u64>,
 }
 

@@ -1,13 +1,10 @@
 //! `/admin/v1/status`
 
-use crate::actors::records::RecordsRef;
+use crate::admin::sources::Sources;
 use crate::admin::types::{self, Status};
 use crate::engines::standby::OnDemand;
 use crate::engines::table::{Phase, Supervised};
-use crate::outdated::Outdated;
 use crate::requests::attempt::Local;
-use crate::requests::entry::Requests;
-use audit::Audit;
 use axum::Json;
 use axum::extract::State;
 use protocol::event::{EngineReport, MemberState, MemberView, Peering};
@@ -16,45 +13,8 @@ use protocol::state::RecordKind;
 use protocol::wire::handshake::{VERSION, VERSION_MIN};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tiers::nvme::{IoMode, NvmeState, NvmeStatus};
 use transfer::{BulkStats, Carrier, PathStats, Via};
-
-/// Longest wait for the NVMe tier's figures: a disk that hangs must not hang `status`.
-const DISK_WITHIN: Duration = Duration::from_secs(1);
-
-/// What `status` and `/metrics` read.
-pub(crate) struct Sources {
-    pub(crate) requests: Arc<Requests>,
-    pub(crate) records: RecordsRef,
-    pub(crate) audit: Arc<Audit>,
-    pub(crate) outdated: Outdated,
-}
-
-impl Sources {
-    /// The figures of all NVMe tiers together; `None` without a tier, or when one does not answer.
-    pub(crate) async fn disk(&self) -> Option<NvmeStatus> {
-        let tiers = self.requests.local.block_manager.disks().await;
-        let asked =
-            tokio::task::spawn_blocking(move || tiers.iter().map(|tier| tier.status()).reduce(add));
-        tokio::time::timeout(DISK_WITHIN, asked).await.ok()?.ok()?
-    }
-}
-
-fn add(mut sum: NvmeStatus, other: NvmeStatus) -> NvmeStatus {
-    sum.slots += other.slots;
-    sum.blocks += other.blocks;
-    sum.data_bytes += other.data_bytes;
-    sum.limit += other.limit;
-    sum.index_bytes += other.index_bytes;
-    sum.quarantines += other.quarantines;
-    sum.counters.data_bytes += other.counters.data_bytes;
-    sum.counters.read_bytes += other.counters.read_bytes;
-    if let NvmeState::Quarantined(_) = other.state {
-        sum.state = other.state;
-    }
-    sum
-}
 
 pub(crate) fn state_name(state: MemberState) -> &'static str {
     match state {
@@ -136,6 +96,13 @@ fn member(view: &MemberView, paths: &[PathStats], topology: &gossip::Topology) -
     }
 }
 
+/// All members, as this node sees them.
+pub(crate) fn nodes(sources: &Sources) -> Vec<types::Member> {
+    let (members, paths) = (&sources.requests.local.members, sources.requests.transfer.paths());
+    let topology = members.topology.read().clone();
+    members.views.read().values().map(|view| member(view, &paths, &topology)).collect()
+}
+
 fn standby_name(state: StandbyState) -> &'static str {
     match state {
         StandbyState::Running => "up",
@@ -145,7 +112,7 @@ fn standby_name(state: StandbyState) -> &'static str {
     }
 }
 
-fn engine(engine: &Supervised, on_demand: &OnDemand) -> types::Engine {
+pub(crate) fn engine(engine: &Supervised, on_demand: &OnDemand) -> types::Engine {
     let Supervised { instance, deaths, failure, .. } = engine;
     let details = instance.as_ref().and_then(|it| serde_json::from_value(it.engine.details()).ok());
     let (state, last_failure) = match &engine.phase {
@@ -194,17 +161,10 @@ fn records((held, _): (state::Stats, state::Counters)) -> types::Records {
 
 pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
     let (nvme, stats) = (sources.disk().await.map(nvme), sources.records.stats().await);
-    let displaced = stats.as_ref().map(|(held, _)| held.displaced).filter(|it| *it > 0).map(|count| {
-        format!(
-            "{count} records of stored responses were dropped for room since the start, from the largest tenants; \
-             raise http.responses_mib or lower http.responses_h"
-        )
-    });
-    let Local { members, engines, on_demand, context, pools, bucket, drain, .. } =
+    let Local { members, engines, on_demand, context, bucket, drain, .. } =
         &*sources.requests.local;
-    let (paths, index, reach) =
-        (sources.requests.transfer.paths(), context.index.stats(), members.reach.read().clone());
-    let failures = bucket.iter().flat_map(|it| it.store.warnings()).chain(sources.audit.failure());
+    let (index, lag, alone) =
+        (context.index.stats(), sources.lag().await, members.reach.read().alone);
     let bucket = bucket.as_ref().map(|bucket| types::Bucket {
         folder: bucket.store.folder().into(),
         failure: bucket.store.failure(),
@@ -212,8 +172,6 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
         blocks: bucket.store.counts().map(|(outcome, count)| (outcome.into(), count)).into(),
     });
     let work = drain.work(engines.attempts());
-    let topology = members.topology.read().clone();
-    let nodes = members.views.read().values().map(|view| member(view, &paths, &topology)).collect();
     let jobs = sources.requests.jobs.list().into_iter();
     let all = engines.all();
     let (failed_engines, engines) =
@@ -221,28 +179,18 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
     Json(Status {
         cluster: members.membership().cluster().to_string(),
         id: members.id.to_string(),
-        alone: reach.alone,
-        warnings: members
-            .site_warnings()
+        alone,
+        warnings: sources
+            .warnings(stats.as_ref().map(|it| &it.0))
             .into_iter()
-            .chain(reach.warnings)
-            .chain(all.values().flat_map(|engine| engine.warnings(pools)))
-            .chain(
-                all.values().filter_map(|it| Some(it.instance.as_ref()?.queue.warning()?.into())),
-            )
-            .chain(sources.outdated.all().filter_map(|(_, warning)| warning))
-            .chain(failures)
-            .chain(sources.requests.transfer.warning())
-            .chain(members.access.borrow().warnings.clone())
-            .chain(sources.requests.tenants.key_file_warning())
-            .chain(displaced)
+            .flat_map(|it| it.1)
             .collect(),
         wire: Some(types::Wire {
             version: VERSION,
             min: VERSION_MIN,
             level: members.level.load(Ordering::Relaxed),
         }),
-        nodes,
+        nodes: nodes(&sources),
         engines,
         failed_engines,
         drain: drain
@@ -254,7 +202,7 @@ pub(crate) async fn serve(State(sources): State<Arc<Sources>>) -> Json<Status> {
         index: types::Index {
             entries: index.entries,
             bytes: index.bytes,
-            lag_ms: sources.requests.config.load().gossip.batch_ms,
+            lag_ms: lag.0 / 1_000_000,
         },
         jobs: jobs.map(|(name, restarts)| types::Job { name, restarts }).collect(),
     })

@@ -14,11 +14,16 @@ use std::sync::Arc;
 
 const EPOCH: Date = Date::constant(1970, 1, 1);
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Wanted {
+    /// The first day, as 2026-12-31.
     from: Option<String>,
+    /// The last day.
     to: Option<String>,
+    /// `json` or `csv`.
     format: Option<String>,
+    /// `model` gives a row for each.
     by: Option<String>,
 }
 

@@ -55,6 +55,8 @@ pub(crate) enum Command {
     Join(JoinArgs),
     /// Show the nodes of the cluster.
     Status(StatusArgs),
+    /// Watch the whole cluster: nodes, queues, latency, cache hits and recent requests. q quits.
+    Top(crate::cli::top::Args),
     /// Check a machine: GPUs, RDMA, limits, buffers, disks, clock, engines, and a transfer from each peer.
     /// The node does that if one runs.
     Doctor(crate::cli::doctor::Args),
@@ -97,7 +99,7 @@ pub(crate) enum Command {
         command: RouteCommand,
     },
     /// Explain a cache miss: where a prompt diverged from earlier prompts of its session, and how
-    /// much of it was cached.
+    /// much of it was cached. Also says where the request's time went.
     WhyMiss(WhyMissArgs),
     /// List, pin and purge the cached blocks of the cluster.
     Blocks {
@@ -194,11 +196,11 @@ pub(crate) enum RouteCommand {
 /// Options of `why-miss`.
 #[derive(Args, Debug)]
 pub(crate) struct WhyMissArgs {
-    /// The request id, from the x-request-id header of the response.
+    /// The request id, from the x-request-id header of the response or of the request.
     pub(crate) request: String,
-    /// HTTP address of the node that it was sent to.
-    #[arg(long, env = "DYNAMO_NODE", default_value = "http://127.0.0.1:8000", value_name = "URL")]
-    pub(crate) node: String,
+    /// Any node, and an admin key, which opens every tenant's requests but shows no text.
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
     /// File with an API key of the tenant, where the node has keys.
     #[arg(long, env = "DYNAMO_API_KEY_FILE", value_name = "FILE", value_parser = path_argument())]
     pub(crate) api_key_file: Option<PathBuf>,

@@ -100,7 +100,9 @@ pub(crate) async fn send(
         }
         400 => "correct the request",
         413 => "shorten the request, or raise the limit of the node or of the proxy before it",
-        401 if !admin => "give a valid API key with --api-key-file",
+        401 if !admin => {
+            "give a valid API key with --api-key-file, or an admin key with --admin-key-file"
+        }
         403 if admin => "use --admin-key-file, or --node 127.0.0.1:PORT on the node's machine",
         404 if path.ends_with("drain") => {
             "give --node the node's admin listener (--admin) if it has one; release 7366b15 cannot drain"
@@ -111,7 +113,7 @@ pub(crate) async fn send(
         422 if path.ends_with("reload") => {
             "nothing has changed; mend that and run `dynamo-node reload` again"
         }
-        404 if ["nodes", "tokens", "rotate", "keys", "tenants", "doctor"]
+        404 if ["nodes", "tokens", "rotate", "keys", "tenants", "doctor", "snapshot"]
             .iter()
             .any(|it| path.contains(it)) =>
         {

@@ -83,15 +83,20 @@ pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), CliError> {
     let id = files::unquote(&args.request);
     let id =
         ["chatcmpl-", "cmpl-", "msg_"].iter().find_map(|kind| id.strip_prefix(kind)).unwrap_or(id);
-    let plain = id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if id.is_empty() || !plain {
+    if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
         return Err(CliError::usage(
             format!("{id:?} is not a request id"),
-            "give the hexadecimal digits from the response's x-request-id header",
+            "give the value of the response's x-request-id header",
         ));
     }
-    let client = ClientArgs { node: args.node, admin_key_file: args.api_key_file };
-    let path = format!("/v1/requests/{id}/why-miss");
+    let client = ClientArgs {
+        admin_key_file: args.api_key_file.or(args.client.admin_key_file),
+        ..args.client
+    };
+    let escaped = |byte: u8| {
+        if byte.is_ascii_alphanumeric() { char::from(byte).into() } else { format!("%{byte:02X}") }
+    };
+    let path = format!("/v1/requests/{}/why-miss", id.bytes().map(escaped).collect::<String>());
     let answer = call(&client, &path, None).await?;
     if args.json {
         print(format_args!("{answer:#}"));
@@ -99,9 +104,20 @@ pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), CliError> {
     }
     print(format_args!("{}", answer["verdict"].as_str().unwrap_or_default()));
     let parting = &answer["first_divergence"];
-    if parting.is_object() {
+    if parting["before"].is_string() {
         print(format_args!("  before the divergence: {}", parting["before"]));
         print(format_args!("  after the divergence:  {}", parting["after"]));
+    }
+    if let Some(times) = answer["time_ms"].as_object() {
+        let times = times.iter().map(|(stage, ms)| {
+            format!("{} {:.1}", stage.escape_debug(), ms.as_f64().unwrap_or_default())
+        });
+        print(format_args!("Time in ms: {}", times.collect::<Vec<_>>().join(", ")));
+    }
+    for moved in answer["moves"].as_array().into_iter().flatten() {
+        let [from, cause] = ["from", "cause"]
+            .map(|it| moved[it].as_str().unwrap_or_default().escape_debug().to_string());
+        print(format_args!("It left {from:.8}: {cause}"));
     }
     Ok(())
 }

@@ -35,6 +35,23 @@ impl Peers {
         }
     }
 
+    /// Makes a call that is answered by [`Reply::Json`].
+    pub(crate) async fn call_for_json<T: serde::de::DeserializeOwned>(
+        &self,
+        member: NodeId,
+        call: &Call,
+    ) -> Result<T, String> {
+        if self.uncallable(&member).is_none()
+            && self.members.view_of(&member, |it| it.version) == Some(Some(VERSION_6))
+        {
+            return Err("it runs an older release".into());
+        }
+        let Reply::Json(text) = self.call(member, call).await? else {
+            return Err("its answer makes no sense".into());
+        };
+        serde_json::from_str(&text).map_err(|error| format!("its answer cannot be read: {error}"))
+    }
+
     pub(crate) async fn call(&self, member: NodeId, call: &Call) -> Result<Reply, String> {
         self.uncallable(&member).map_or(Ok(()), Err)?;
         let addresses = self.members.roster.addresses(&member);

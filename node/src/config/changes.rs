@@ -43,7 +43,8 @@ impl Config {
                 placement.assume_bandwidth_mb_s placement.assume_prefill_tokens_s
                 engine
                 kv.eviction kv.prefetch kv.gpu_pin_percent kv.dram_pin_percent kv.nvme_pin_percent kv.tenants
-                audit.keep_days audit.usage_days transfer.throttle_mb_s log.level;
+                audit.keep_days audit.usage_days transfer.throttle_mb_s log.level
+                otlp.endpoint otlp.key_file otlp.sample_percent;
             restart:
                 node.data_dir node.site http.listen http.admin_listen http.responses_mib
                 cluster.listen cluster.advertise cluster.secret_file

@@ -26,6 +26,9 @@ impl Config {
                 "give a path, or leave the key out",
             ));
         }
+        self.otlp
+            .check()
+            .map_err(|why| CliError::usage(why, "`dynamo-node config` describes [otlp]"))?;
         self.check_kv()?;
         self.check_ports()?;
         self.check_addresses()?;

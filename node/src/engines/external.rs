@@ -225,7 +225,7 @@ pub(super) fn endpoint(config: &EngineConfig, url: Url) -> Result<Endpoint, CliE
     Ok(Endpoint { http: client()?, url, key: key.map(Arc::new) })
 }
 
-fn client() -> Result<Client, CliError> {
+pub(crate) fn client() -> Result<Client, CliError> {
     let fault =
         |error: &dyn std::fmt::Display| CliError::new(error, "check the system's certificates");
     // Prompts go to this address only: through no proxy of the environment, after no redirect.

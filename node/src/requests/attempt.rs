@@ -11,6 +11,7 @@ use crate::drain::DrainState;
 use crate::engines::queue::Ticket;
 use crate::engines::standby::OnDemand;
 use crate::engines::table::{EngineInstance, Engines};
+use crate::monitor::Monitor;
 use engine::Job;
 use futures::future::BoxFuture;
 use protocol::machine::Machine;
@@ -39,6 +40,7 @@ pub(crate) struct Local {
     pub(crate) pools: Arc<Pools>,
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) drain: Arc<DrainState>,
+    pub(crate) monitor: Arc<Monitor>,
     pub(crate) clock: Clock,
 }
 
@@ -153,10 +155,12 @@ impl Running {
     }
 
     /// Sends all answers to the entry node.
-    pub(crate) async fn forward(mut self, answers: &mpsc::Sender<ServeAnswer>) {
+    pub(crate) async fn forward(mut self, answers: &mpsc::Sender<ServeAnswer>, version: u16) {
         let within = Duration::from_nanos(run::READ_WITHIN.0);
         while let Some(answer) = self.next().await {
-            if answers.send_timeout(answer, within).await.is_err() {
+            if let Some(answer) = answer.for_version(version)
+                && answers.send_timeout(answer, within).await.is_err()
+            {
                 return;
             }
         }
@@ -188,7 +192,17 @@ impl Running {
                     self.perform();
                 }
                 Out::Abort => (self.awaited, self.ticket) = (Awaited::Nothing, None),
-                Out::Answer(answer) => self.answers.push_back(answer),
+                Out::Answer(answer) => {
+                    let has_fetched = matches!(&answer, ServeAnswer::Item(StreamItem::Started(it)) if it.prompt.peer > 0);
+                    let fetches = has_fetched.then(|| {
+                        self.local
+                            .monitor
+                            .fetches
+                            .of(&self.run.request().prompt.prefix, self.arrived)
+                    });
+                    self.answers.push_back(answer);
+                    self.answers.extend(fetches.map(StreamItem::Fetched).map(ServeAnswer::Item));
+                }
             }
         }
         self.out = effects;
@@ -234,6 +248,7 @@ impl Running {
             priority: prompt.hints.priority,
             arrived: self.arrived,
             serving_node: self.local.members.id,
+            trace: prompt.hints.trace,
             sink,
             guard: Box::new(guard),
         })

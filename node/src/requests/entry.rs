@@ -10,10 +10,11 @@ use crate::jobs::Jobs;
 use crate::requests::attempt::{Local, Running, STREAM_ITEMS};
 use crate::requests::images::Images;
 use crate::requests::tally::Tally;
+use crate::requests::timeline::Timeline;
 use crate::tenants::Tenants;
 use crate::usage::{Accounting, Meter};
 use arc_swap::ArcSwapOption;
-use frontend::{Served, Want};
+use frontend::{Journal, Served, Want};
 use futures::future::BoxFuture;
 use protocol::hash::RoutingNamespace;
 use protocol::id::{NodeId, RequestId, Target};
@@ -45,6 +46,7 @@ pub(crate) struct Requests {
     pub(crate) usage: Arc<Accounting>,
     pub(crate) tenants: Arc<Tenants>,
     pub(crate) tally: Tally,
+    pub(crate) journal: Arc<Journal>,
     pub(crate) images: Images,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) events: Events,
@@ -78,6 +80,10 @@ impl Requests {
         let class = want.class.or(want.usual_class.filter(|it| placement.classes.contains_key(it)));
         let mut needs =
             placement.needs(class.as_deref(), want.needs).map_err(Refusal::Unsupported)?;
+        want.record.with(|it| {
+            (it.class, it.targets) =
+                (class.unwrap_or("default".into()), [needs.ttft_ms, needs.itl_ms])
+        });
         needs.sites = self.local.context.bindings.load().sites(&prompt.tenant).to_vec();
         let worker = |number| {
             let nodes = self.local.context.loads.nodes();
@@ -114,7 +120,16 @@ impl Requests {
         Ok(route)
     }
 
-    async fn begin(self: &Arc<Self>, prompt: Prompt, mut want: Want) -> Result<Served, Refusal> {
+    async fn begin(
+        self: &Arc<Self>,
+        mut prompt: Prompt,
+        mut want: Want,
+    ) -> Result<Served, Refusal> {
+        want.record.with(|it| {
+            it.prepared.get_or_insert_with(|| it.arrived.elapsed());
+            prompt.hints.trace = self.local.monitor.traces.parent_for_engine(it);
+        });
+        let timeline = Timeline::new(want.record.clone());
         if let Some(event) = want.key.as_ref().and_then(|key| Event::of_request(&prompt, key)) {
             self.events.publish(event);
         }
@@ -127,7 +142,7 @@ impl Requests {
         let (id, needed, mut out) = (prompt.id, prompt.controls.version(), Vec::new());
         let ask =
             Ask::start(self.local.context.clone(), prompt, route, self.local.clock.now(), &mut out);
-        let mut asking = Asking::new(self, id, ask, out);
+        let mut asking = Asking::new(self, id, ask, out, timeline);
         let first = match asking.next().await {
             Some(ServeAnswer::Item(first)) => first,
             Some(ServeAnswer::Refused(refusal)) => return Err(refusal),
@@ -191,7 +206,7 @@ impl Requests {
         }
         if version >= VERSION_6 {
             return match Running::start(&self.local, request, true) {
-                Ok(running) => running.forward(answers).await,
+                Ok(running) => running.forward(answers, version).await,
                 Err(answer) => drop(answers.send(answer).await),
             };
         }
@@ -208,7 +223,9 @@ impl Requests {
         let _open = drain.request();
         let (id, mut out) = (request.prompt.id, Vec::new());
         let ask = Ask::on_behalf(context.clone(), request, route, clock.now(), &mut out);
-        Asking::new(self, id, ask, out).relay(answers, |answer| answer.for_version(version)).await;
+        Asking::new(self, id, ask, out, Timeline::default())
+            .relay(answers, |answer| answer.for_version(version))
+            .await;
     }
 }
 
@@ -265,12 +282,19 @@ struct Asking {
     prefill: Attempt,
     /// The node of the last attempt, and how it was chosen.
     placed: (String, String),
+    timeline: Timeline,
     answers: VecDeque<ServeAnswer>,
     timer: Pin<Box<Sleep>>,
 }
 
 impl Asking {
-    fn new(requests: &Arc<Requests>, id: RequestId, ask: Ask, out: Vec<Out>) -> Self {
+    fn new(
+        requests: &Arc<Requests>,
+        id: RequestId,
+        ask: Ask,
+        out: Vec<Out>,
+        timeline: Timeline,
+    ) -> Self {
         let wait = requests.local.clock.until(ask.deadline().unwrap_or_default());
         if let images @ [_, ..] = &ask.prompt().controls.options.images[..] {
             requests.images.lent.lock().insert(id, images.to_vec());
@@ -283,6 +307,7 @@ impl Asking {
             attempt: Attempt::None,
             prefill: Attempt::None,
             placed: Default::default(),
+            timeline,
             answers: VecDeque::new(),
             timer: Box::pin(tokio::time::sleep(wait)),
         };
@@ -297,7 +322,10 @@ impl Asking {
                 biased;
                 () = &mut self.timer => self.tick(),
                 answer = self.prefill.next() => self.handle(In::Prefill(answer)),
-                answer = self.attempt.next() => self.handle(answer.map_or(In::Lost, In::Answer)),
+                answer = self.attempt.next() => {
+                    answer.iter().for_each(|it| self.timeline.note(it));
+                    self.handle(answer.map_or(In::Lost, In::Answer));
+                }
             }
         }
         self.answers.pop_front()
@@ -359,10 +387,15 @@ impl Asking {
                 Out::Open(attempt) => {
                     let placed = &attempt.placed;
                     self.placed = (placed.plan.prefill.node.to_string(), placed.outcome.clone());
+                    self.timeline.open(placed.plan.prefill.node, false);
                     self.attempt = Attempt::open(requests, *attempt, self.ask.is_on_behalf());
                 }
                 Out::Close => self.attempt = Attempt::None,
                 Out::Prefill(attempt) => {
+                    self.timeline.close(true, None);
+                    attempt
+                        .iter()
+                        .for_each(|it| self.timeline.open(it.placed.plan.prefill.node, true));
                     self.prefill =
                         attempt.map_or(Attempt::None, |it| Attempt::open(requests, *it, false));
                 }
@@ -380,6 +413,7 @@ impl Asking {
                 Out::Answer(answer) => self.answers.push_back(answer),
                 Out::Setback(peer, cause) => {
                     Tally::count(&requests.tally.replaced);
+                    self.timeline.close(false, Some(cause));
                     let (routine, peer, cause) = (!cause.is_loss(), peer.short(), cause.name());
                     match routine {
                         true => tracing::debug!(%request, %peer, cause, "an attempt ended early"),

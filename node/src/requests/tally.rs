@@ -33,6 +33,7 @@ impl Tally {
             | StreamItem::Logprobs(_)
             | StreamItem::Ignored(_)
             | StreamItem::Output(_)
+            | StreamItem::Fetched(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => {}

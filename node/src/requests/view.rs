@@ -6,14 +6,16 @@ use crate::clock::Clock;
 use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
 use frontend::{
-    Cluster, Counted, Forget, Kept, Loading, RecordName, Served, ServedModel, Unkept, Want,
+    Cluster, Counted, Forget, Journal, Kept, Loading, RecordName, Served, ServedModel, Unkept, Want,
 };
-use futures::TryFutureExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryFutureExt};
+use protocol::access::Role;
 use protocol::event::{MemberState, MemberView};
 use protocol::hash::{ClientSalt, PrefixHash, RoutingKey};
 use protocol::id::{NodeId, TenantId};
-use protocol::kv::{Done, Order};
+use protocol::kv::{Call, Done, Order};
 use protocol::plan::StandbyState;
 use protocol::prompt::{Prompt, Refusal};
 use protocol::site::Home;
@@ -28,6 +30,8 @@ pub(crate) struct View {
     pub(crate) requests: Arc<Requests>,
     pub(crate) records: RecordsRef,
     pub(crate) purges: Arc<Purges>,
+    /// The hash of the node's admin key.
+    pub(crate) admin_key: blake3::Hash,
 }
 
 impl View {
@@ -116,6 +120,37 @@ impl Cluster for View {
 
     fn count(&self, tenant: &TenantId, quotas: Amounts<Option<u64>>) -> Counted {
         self.requests.tenants.count(tenant, quotas)
+    }
+
+    fn journal(&self) -> Arc<Journal> {
+        self.requests.journal.clone()
+    }
+
+    fn explain(
+        &self,
+        id: String,
+        tenant: Option<TenantId>,
+    ) -> BoxFuture<'static, Option<serde_json::Value>> {
+        let (peers, call) = (self.requests.orders.peers.clone(), Call::Explain(id, tenant));
+        Box::pin(async move {
+            let mut answers: FuturesUnordered<_> = peers
+                .members
+                .others()
+                .into_iter()
+                .map(|it| peers.call_for_json(it, &call))
+                .collect();
+            while let Some(answer) = answers.next().await {
+                if let Ok(found) = answer {
+                    return Some(found);
+                }
+            }
+            None
+        })
+    }
+
+    fn is_admin_key(&self, key: &str) -> bool {
+        blake3::hash(key.as_bytes()) == self.admin_key
+            || self.requests.tenants.keys.role(key, Clock::unix()) == Some(Role::Admin)
     }
 
     fn on_purge(&self, forget: Forget) {

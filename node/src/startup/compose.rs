@@ -13,7 +13,9 @@ use crate::actors::tables::{self, Tables, TablesRef};
 use crate::actors::transfer_agent::fetches::Fetches;
 use crate::actors::transfer_agent::host::Services;
 use crate::actors::transfer_agent::{self, TransferAgent};
+use crate::admin::feed::Feed;
 use crate::admin::routes::{Parts, ReloadCall, routes};
+use crate::admin::sources::Sources;
 use crate::blocks::bucket::Bucket;
 use crate::blocks::memory::Memory;
 use crate::blocks::orders::Orders;
@@ -38,6 +40,8 @@ use crate::engines::standby::OnDemand;
 use crate::engines::table::Engines;
 use crate::engines::tiers::Tiers;
 use crate::events::{Event, Events};
+use crate::monitor::Monitor;
+use crate::monitor::traces::Exporter;
 use crate::outdated::Outdated;
 use crate::requests::attempt::Local;
 use crate::requests::entry::Requests;
@@ -92,7 +96,8 @@ pub(super) async fn compose(
     } = base;
     let (config, members, (network, received)) = (&dir.config, &peers.members, network);
     let (machines, context) = machines::build(dir, &members.membership(), clock)?;
-    let admin_key = dir.admin_key()?;
+    let admin_key = blake3::hash(dir.admin_key()?.as_bytes());
+    let (feed, heard) = (Arc::<Feed>::default(), events.subscribe());
     let audit = start_audit(dir, &events)?;
     let ledger = UsageLedger::load(&dir.records)?;
     let cards = config.node.data_dir.join("cards");
@@ -156,6 +161,9 @@ pub(super) async fn compose(
     let tables = TablesRef { actor, current, members: members.clone() };
 
     // The path of a request.
+    let monitor = Arc::new(Monitor::new(Exporter::new(live.clone(), members.id), clock));
+    let (counter, exporter, stop) = (monitor.clone(), monitor.clone(), jobs.stop().clone());
+    jobs.run_to_end("traces", async move { exporter.traces.run(stop).await });
     let local = Arc::new(Local {
         context,
         members: members.clone(),
@@ -166,6 +174,7 @@ pub(super) async fn compose(
         pools: pools.clone(),
         bucket,
         drain,
+        monitor: monitor.clone(),
         clock,
     });
     let Local { catalog, engines, on_demand, drain, .. } = &*local;
@@ -184,6 +193,7 @@ pub(super) async fn compose(
         }),
         tenants: tenants.clone(),
         tally: Default::default(),
+        journal: Arc::new(::frontend::Journal::new(move |record| counter.count(record))),
         images: Default::default(),
         dispatcher: dispatcher.clone(),
         events: events.clone(),
@@ -208,14 +218,26 @@ pub(super) async fn compose(
         dispatcher: dispatcher.clone(),
         events: events.clone(),
     };
+    let sources = Arc::new(Sources {
+        requests: requests.clone(),
+        records: RecordsRef::new(records.clone()),
+        audit: audit.clone(),
+        outdated: outdated.clone(),
+        feed: feed.clone(),
+    });
+    let node = members.id.to_string();
+    jobs.run("event-feed", async move { feed.follow(heard, node).await });
     let services = Arc::new(Services {
+        sources: sources.clone(),
         admissions,
         duplicates: duplicates.clone(),
         requests: requests.clone(),
         weights: weights.clone(),
         records_mail: Arc::new(Semaphore::new(gossip::RECORDS_MAIL_MAX)),
     });
-    let fetches = Fetches::new(block_manager.clone(), jobs.clone());
+    let fetches = Fetches::new(block_manager.clone(), jobs.clone(), move |from, bytes| {
+        monitor.history.lock().add_fetched(monitor.now(), from, bytes)
+    });
     let state = transfer_agent::State::new(peers.clone(), fetches, services.clone());
     let transfer_agent = supervisor.spawn("transfer agent", TransferAgent, state).await?;
     let reporter = Arc::new(Reporter {
@@ -244,7 +266,7 @@ pub(super) async fn compose(
         block_manager: block_manager.0.clone(),
         transfer_agent,
         gossip,
-        records: records.clone(),
+        records,
     });
     host.open(&services);
 
@@ -267,7 +289,7 @@ pub(super) async fn compose(
         frontend: frontend.clone(),
         audit: audit.clone(),
         log_filter: dir.log_filter.clone(),
-        outdated: outdated.clone(),
+        outdated,
     };
     reloader.publish();
     reloader.manager.balance().await;
@@ -277,8 +299,12 @@ pub(super) async fn compose(
     dispatcher.to_network(network::Command::Dial(named.unwrap_or_default()));
 
     let removals = Arc::new(Removals::new(block_manager, events));
-    let view =
-        Arc::new(View { requests: requests.clone(), records: RecordsRef::new(records), purges });
+    let view = Arc::new(View {
+        requests: requests.clone(),
+        records: sources.records.clone(),
+        purges,
+        admin_key,
+    });
     let (reloads, asked) = mpsc::channel(1);
     let node = Composed { supervisor, frontend, view, reporter, removals, audit, puller, reloads };
     let watch = Watch {
@@ -297,13 +323,11 @@ pub(super) async fn compose(
     node.start_jobs(&peers, duplicates, config.cluster.advertise.clone(), peer);
     jobs.run("reload", reloader.run(asked, hangups));
     let parts = Parts {
-        admin_key,
         view: node.view.clone(),
-        audit: node.audit.clone(),
+        sources,
         removals: node.removals.clone(),
         frontend: node.frontend.clone(),
         reloads: node.reloads.clone(),
-        outdated,
     };
     Ok((node, routes(parts)))
 }

@@ -95,7 +95,7 @@ impl<R: Borrow<ServeRequest>> ServeAsk<R> {
         }
         wire::encode_onto(
             out,
-            &(ask, &request.nixl, &controls.options, hints.follows, hints.patience),
+            &(ask, &request.nixl, &controls.options, hints.follows, hints.patience, hints.trace),
         )
     }
 }
@@ -110,10 +110,11 @@ impl ServeAsk {
         if version == VERSION_6 {
             return wire::decode(bytes);
         }
-        let (mut ask, nixl, options, follows, patience): (Self, _, _, _, _) = wire::decode(bytes)?;
+        let (mut ask, nixl, options, follows, patience, trace): (Self, _, _, _, _, _) =
+            wire::decode(bytes)?;
         let Prompt { controls, hints, .. } = &mut ask.request.prompt;
         (controls.options, hints.follows, hints.patience) = (options, follows, patience);
-        ask.request.nixl = nixl;
+        (hints.trace, ask.request.nixl) = (trace, nixl);
         Ok(ask)
     }
 }
@@ -143,6 +144,10 @@ impl ServeAnswer {
 
     /// As an entry node of this wire version can read it; `None` if it has no form for it.
     pub fn for_version(self, version: u16) -> Option<Self> {
-        if version == v5::VERSION { v5::answer(self) } else { Some(self) }
+        match self {
+            Self::Item(StreamItem::Fetched(_)) if version <= VERSION_6 => None,
+            _ if version == v5::VERSION => v5::answer(self),
+            _ => Some(self),
+        }
     }
 }

@@ -78,6 +78,8 @@ pub(crate) fn cases() -> Vec<Case> {
         ("state", Call::State(Box::new(protocol::wire::state::StateFrame::Kept { op: 7 }))),
         ("wake", Call::Wake(EngineId(1))),
         ("models", Call::Models(Question::Recipes)),
+        ("report", Call::Report(60, 20)),
+        ("explain", Call::Explain("0a1b".into(), Some(tenant()))),
     ];
     let replies = vec![
         ("done", Reply::Done(Done { blocks: 4, refused: 1, rows: vec![row] })),
@@ -93,6 +95,7 @@ pub(crate) fn cases() -> Vec<Case> {
             })),
         ),
         ("models", Reply::Models(Answer::Wanted(true))),
+        ("json", Reply::Json("{}".into())),
     ];
     let mut cases = vec![value("kv-tombstone", tombstone), value("table-entry", entry.clone())];
     cases.extend(crate::access::cases(entry));

@@ -16,6 +16,7 @@ use protocol::prompt::{
 };
 use protocol::prompt::{HeldBlocks, Nixl};
 use protocol::time::Span;
+use protocol::trace::{Fetch, TraceParent};
 use protocol::trust::UnixTime;
 use protocol::wire::WireError;
 use protocol::wire::serve::{Beginning, Line, ServeAnswer, ServeAsk, ServeRequest};
@@ -243,6 +244,7 @@ pub(crate) fn cases() -> Vec<Case> {
     let (digest, placeholder) = (BlobDigest([7; 32]), tokens(9, 1));
     let layout = Layout { tokens: tokens(8, 4), features: 1..3 };
     cases.push(value("image-tokens", layout.tokens_of(&digest).collect::<Vec<_>>()));
+    cases.push(value("trace-parent", TraceParent { trace: 7, span: 8, sampled: true }));
     cases.push(value("image-layout", layout));
     cases.push(value("image", Image { digest, span: 4..8, placeholder, bytes: None }));
     let tasks = vec![
@@ -275,6 +277,14 @@ pub(crate) fn cases() -> Vec<Case> {
             ("held", StreamItem::Held(held())),
             ("ignored", StreamItem::Ignored(vec!["min_tokens".into()])),
             ("output", StreamItem::Output(b"{}".to_vec())),
+            (
+                "fetched",
+                StreamItem::Fetched(vec![Fetch {
+                    from: bob(),
+                    began: Span::millis(1),
+                    ended: Span::millis(9),
+                }]),
+            ),
         ],
     ));
     cases.extend(numbered(

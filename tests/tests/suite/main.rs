@@ -48,6 +48,7 @@ mod joins;
 mod kept;
 mod keys;
 mod mock;
+mod monitoring;
 mod netns;
 mod nvme;
 mod placement;

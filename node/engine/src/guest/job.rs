@@ -246,6 +246,8 @@ impl Running {
         }
         let post = server.endpoint.request(Method::POST, request.path);
         let post =
+            job.trace.iter().fold(post, |post, it| post.header("traceparent", it.to_string()));
+        let post =
             request.header.into_iter().fold(post, |post, (name, value)| post.header(name, value));
         Ok(post.header("content-type", "application/json").body(body))
     }

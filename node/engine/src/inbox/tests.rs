@@ -19,6 +19,7 @@ fn job() -> Box<Job<Grant>> {
         priority: 0,
         arrived: Instant::now(),
         serving_node: NodeId([0; 32]),
+        trace: None,
         sink: tokio::sync::mpsc::channel(1).0,
         guard: Box::new(()),
     })

@@ -338,6 +338,7 @@ impl Ask<'_> {
             priority: self.priority,
             arrived: Instant::now(),
             serving_node: NODE,
+            trace: None,
             sink,
             guard,
         })?;

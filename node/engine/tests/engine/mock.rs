@@ -108,6 +108,7 @@ fn a_script_comes_in_its_chunks() {
             | StreamItem::NoPins
             | StreamItem::Ignored(_)
             | StreamItem::Output(_)
+            | StreamItem::Fetched(_)
             | StreamItem::PinsEnd(_) => {}
             StreamItem::Tokens(tokens) => chunks.push(BUILTIN.tokenizer().decode(&tokens)),
             StreamItem::Finished(finish) => break finish,

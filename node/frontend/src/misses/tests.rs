@@ -35,7 +35,7 @@ fn last(misses: &Misses, texts: &[String], cached: u32) -> Value {
     let miss = miss.unwrap();
     let sources = PromptSources { gpu: cached, ..PromptSources::default() };
     miss.found(sources, "node", "kv");
-    miss.to_json()
+    miss.to_json(true)
 }
 
 #[test]
@@ -66,14 +66,11 @@ fn what_was_shared_and_not_cached_was_lost() {
 }
 
 #[test]
-fn without_a_session_nothing_is_compared_and_tenants_see_their_own() {
+fn without_a_session_nothing_is_compared() {
     let misses = Misses::new();
     let prompt = prompt(7, None, "hi");
     let miss = misses.note(&prompt, &[], tiny().tokenizer());
-    assert!(miss.to_json()["verdict"].as_str().unwrap().contains("not been served"));
+    assert!(miss.to_json(true)["verdict"].as_str().unwrap().contains("not been served"));
     miss.found(PromptSources::default(), "node", "kv");
-    assert!(miss.to_json()["verdict"].as_str().unwrap().contains("has no session id"));
-    assert!(misses.of(&TenantId::local(), &RequestId(7)).is_some());
-    assert!(misses.of(&TenantId("other".into()), &RequestId(7)).is_none());
-    assert!(misses.of(&TenantId::local(), &RequestId(8)).is_none());
+    assert!(miss.to_json(true)["verdict"].as_str().unwrap().contains("has no session id"));
 }

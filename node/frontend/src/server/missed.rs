@@ -1,4 +1,4 @@
-//! `/v1/requests/{id}/why-miss`: why a prompt was not cached as far as one would expect.
+//! `/v1/requests/{id}/why-miss`: why a prompt was not cached as far as one would expect, and where the time went.
 
 use super::kept::{Id, named};
 use super::{App, finish, json_response};
@@ -6,24 +6,26 @@ use crate::error::{ApiError, Dialect, Kind};
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use protocol::id::RequestId;
+use serde_json::Value;
 use std::sync::Arc;
 
-/// Answers for requests of the caller's tenant that came through this node.
+async fn explain(app: &App, id: String, headers: &HeaderMap) -> Result<Value, ApiError> {
+    let is_admin = crate::keys::given(headers).any(|key| app.cluster.is_admin_key(key));
+    let tenant = if is_admin { None } else { Some(app.admit(headers)?.id) };
+    if let Some(here) = app.journal.explain(&id, tenant.as_ref(), true) {
+        return Ok(here);
+    }
+    let message = format!(
+        "request `{id}` was not found: use the id from the x-request-id header, and ask within an hour \
+         and 4,096 requests, while the node that received it runs"
+    );
+    let unknown = ApiError { param: Some("id".into()), ..ApiError::new(Kind::NotFound, message) };
+    app.cluster.explain(id, tenant).await.ok_or(unknown)
+}
+
 pub(super) async fn why(State(app): State<Arc<App>>, id: Id, headers: HeaderMap) -> Response {
-    let (request, id) = (app.request(), named(id));
-    let known = app.admit(&headers).and_then(|tenant| {
-        let digits = u128::from_str_radix(&id, 16).ok();
-        let miss = digits.and_then(|digits| app.misses.of(&tenant.id, &RequestId(digits)));
-        miss.map(|miss| miss.to_json()).ok_or_else(|| {
-            let message = format!(
-                "request `{id}` was not found: use the id from the x-request-id header, and ask \
-                 the node that received the request within an hour"
-            );
-            ApiError { param: Some("id".into()), ..ApiError::new(Kind::NotFound, message) }
-        })
-    });
-    let response = match known {
+    let request = app.request();
+    let response = match explain(&app, named(id), &headers).await {
         Ok(value) => json_response(&value),
         Err(error) => error.response(Dialect::OpenAi, &request.to_string()),
     };

@@ -69,8 +69,8 @@ fn paths() -> Value {
             "get": kept(get("listInputItems", "List a stored response's input items", object())),
         },
         "/v1/requests/{id}/why-miss": { "get": named(
-            get("whyMiss", "Explain a request's prefix cache miss", object()),
-            "This node has no record of the request",
+            get("whyMiss", "Explain a request's prefix cache miss, and where its time went", object()),
+            "No node has a record of the request",
         ) },
         "/v1/kv/prefetch": { "post": post("prefetch", "Bring cached blocks from NVMe to DRAM", "Prefetch", object(), "Error") },
         "/v1/kv/prefetch/{id}": { "delete": named(get("cancelPrefetch", "Cancel a prefetch", object()), "Not an id") },

@@ -3,11 +3,12 @@
 use super::{App, Limits, body, finish, json_text, models, quota};
 use crate::cluster::{Counted, Want};
 use crate::error::{ApiError, Dialect, Kind};
+use crate::journal::Recording;
 use crate::json;
 use crate::limits::{INPUTS_BYTES_MAX, INPUTS_MAX, at_most};
 use crate::nvext::outcome::Outcome;
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use model::Conversation;
@@ -40,12 +41,22 @@ type Fields = Map<String, Value>;
 /// Checks the inputs of a request, and moves them to the server's body.
 type Inputs = fn(&mut Fields, Fields) -> Result<Task, ApiError>;
 
-pub(super) async fn embed(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
-    serve(&app, &headers, body, to_embed).await
+pub(super) async fn embed(
+    app: State<Arc<App>>,
+    Extension(recording): Extension<Recording>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    serve(&app, &recording, &headers, body, to_embed).await
 }
 
-pub(super) async fn rerank(app: State<Arc<App>>, headers: HeaderMap, body: Body) -> Response {
-    serve(&app, &headers, body, to_rerank).await
+pub(super) async fn rerank(
+    app: State<Arc<App>>,
+    Extension(recording): Extension<Recording>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    serve(&app, &recording, &headers, body, to_rerank).await
 }
 
 /// Checks a list of inputs.
@@ -132,12 +143,13 @@ fn write(answer: &[u8], model: &str, unused: Vec<Value>) -> serde_json::Result<S
 
 async fn answer(
     app: &App,
-    id: RequestId,
+    (id, recording): (RequestId, &Recording),
     (headers, body): (&HeaderMap, Body),
     inputs: Inputs,
     counted: &mut Counted,
 ) -> Result<String, ApiError> {
     let caller = app.admit(headers)?;
+    recording.admitted(id, &caller.id);
     let limits =
         Limits { body_bytes: INPUTS_BYTES_MAX.min(app.limits.body_bytes), ..app.limits.clone() };
     let (body, _held) = body::read(headers, body, &limits, &app.receiving).await?;
@@ -147,10 +159,12 @@ async fn answer(
     let tokens: Vec<Token> = tokens.collect();
     let (model, task, unused) = app.prepared(body.len(), move |_| read(&body, inputs)).await?;
     let served = models::choose(app.cluster.as_ref(), &caller, model.as_deref(), true)?;
+    recording.with(|it| it.model.clone_from(&served.name));
     app.charge(&caller, tokens.len() as u32, counted)?;
     let want = Want {
         key: Some(caller.key.clone()),
         has_quota: counted.running.is_some(),
+        record: crate::SharedRecord::clone(recording),
         ..Want::default()
     };
     let options = Options { task: Some(task), ..Options::default() };
@@ -163,9 +177,15 @@ async fn answer(
     .await
 }
 
-async fn serve(app: &App, headers: &HeaderMap, body: Body, inputs: Inputs) -> Response {
+async fn serve(
+    app: &App,
+    recording: &Recording,
+    headers: &HeaderMap,
+    body: Body,
+    inputs: Inputs,
+) -> Response {
     let (id, mut counted) = (app.request(), Counted::default());
-    let answer = answer(app, id, (headers, body), inputs, &mut counted).await;
+    let answer = answer(app, (id, recording), (headers, body), inputs, &mut counted).await;
     let mut response =
         answer.map_or_else(|error| error.response(Dialect::OpenAi, &id.to_string()), json_text);
     quota::add_headers(&counted.standings, app.cluster.now_unix(), response.headers_mut());

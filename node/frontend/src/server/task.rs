@@ -33,12 +33,16 @@ impl App {
             hints: Hints { priority: caller.priority, ..Hints::default() },
             controls: Controls { options, ..Controls::default() },
         };
+        let record = want.record.clone();
         let (mut items, mut answer) = (self.cluster.serve(prompt, want).await?.items, Vec::new());
         loop {
             match items.recv().await.ok_or(Refusal::Gone)? {
                 StreamItem::Output(bytes) => answer.extend(bytes),
                 StreamItem::Resumed(_) => answer.clear(),
-                StreamItem::Finished(_) => return Ok(answer),
+                StreamItem::Finished(finish) => {
+                    record.with(|it| it.prompt = finish.prompt);
+                    return Ok(answer);
+                }
                 StreamItem::Failed(refusal) => return Err(refusal),
                 _ => {}
             }

@@ -1,10 +1,12 @@
 //! Answers for unknown paths and methods. The usual cause is a wrong base URL.
 
-use super::{App, dialect_of, finish, routes};
-use crate::error::{ApiError, Kind};
-use axum::extract::State;
-use axum::http::{HeaderMap, Method, Uri};
+use super::{App, dialect_of, finish, json_response, routes};
+use crate::error::{ApiError, Dialect, Kind};
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::Response;
+use protocol::id::RequestId;
+use serde_json::json;
 use std::sync::Arc;
 
 const BASE_URLS: &str = "The base URL is this node's address plus /v1 for OpenAI clients, and the \
@@ -38,6 +40,26 @@ fn not_served(path: &str) -> Option<&'static str> {
     let mut segments = path.split('/').filter(|it| !["", "v1", "v2"].contains(it));
     let first = segments.next()?;
     NOT_SERVED.iter().find(|(names, _)| names.contains(&first)).map(|(_, what)| *what)
+}
+
+/// Refuses a request that reaches no handler, in the dialect of its caller. `kind` is the error's type.
+pub fn refusal(
+    id: RequestId,
+    request: &Request,
+    status: StatusCode,
+    kind: &str,
+    message: &str,
+) -> Response {
+    let mut response = json_response(&match dialect_of(request.uri().path(), request.headers()) {
+        Dialect::Anthropic => {
+            json!({"type": "error", "error": {"type": kind, "message": message}, "request_id": id.to_string()})
+        }
+        Dialect::OpenAi => {
+            json!({"error": {"message": message, "type": kind, "param": null, "code": null}})
+        }
+    });
+    *response.status_mut() = status;
+    finish(&id, response)
 }
 
 pub(super) async fn path(State(app): State<Arc<App>>, uri: Uri, headers: HeaderMap) -> Response {

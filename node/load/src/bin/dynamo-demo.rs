@@ -3,7 +3,7 @@
 
 use anyhow::Context;
 use clap::Parser;
-use load::demo::{DemoOptions, demo};
+use load::demo::{DemoOptions, demo, stay};
 use load::fleet::interrupted;
 use std::io::Write;
 use std::path::PathBuf;
@@ -20,9 +20,9 @@ struct Args {
     /// Model of every node: a folder, a GGUF file or a name on the Hugging Face hub.
     #[arg(long, env = "DYNAMO_MODEL", value_name = "NAME|PATH")]
     model: Option<String>,
-    /// Leave the nodes running until Ctrl-C.
-    #[arg(long)]
-    keep: bool,
+    /// Keep the cluster running under a light load until Ctrl-C, and print the address of its console.
+    #[arg(long, alias = "keep")]
+    stay: bool,
     /// Seed of the agents' words and pauses.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -50,14 +50,17 @@ async fn run(args: Args) -> anyhow::Result<bool> {
     let pulled = pull.arg("pull").args(&args.model).stdout(Stdio::null()).status()?;
     anyhow::ensure!(pulled.success(), "the model is not available");
     options.model = args.model;
-    options.keep = args.keep;
+    options.stay = args.stay;
     options.seed = args.seed;
     let mut stdout = std::io::stdout();
-    let demo = demo(&options, &mut stdout).await?;
+    let mut demo = demo(&options, &mut stdout).await?;
     writeln!(stdout, "{}", demo.verdict())?;
     stdout.flush()?;
-    if args.keep {
-        interrupted().await;
+    if args.stay {
+        tokio::select! {
+            ended = stay(&options, &mut demo.fleet, &mut stdout) => ended?,
+            () = interrupted() => {}
+        }
     }
     Ok(demo.failures.is_empty())
 }

@@ -120,6 +120,7 @@ impl Answers {
             StreamItem::Logprobs(_)
             | StreamItem::Ignored(_)
             | StreamItem::Output(_)
+            | StreamItem::Fetched(_)
             | StreamItem::PinsEnd(_)
             | StreamItem::NoPins
             | StreamItem::Held(_) => {}

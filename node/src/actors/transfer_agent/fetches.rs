@@ -4,8 +4,10 @@ use crate::actors::block_manager::BlockManagerRef;
 use crate::jobs::Jobs;
 use kvstore::In;
 use protocol::block::Claim;
+use protocol::id::NodeId;
 use protocol::op::{FetchOp, Fetched, OpId};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -17,11 +19,17 @@ pub(crate) struct Fetches {
     running: BTreeMap<OpId, CancellationToken>,
     block_manager: BlockManagerRef,
     jobs: Jobs,
+    /// Takes the source and the bytes of each block that has come.
+    count: Arc<dyn Fn(NodeId, u64) + Send + Sync>,
 }
 
 impl Fetches {
-    pub(crate) fn new(block_manager: BlockManagerRef, jobs: Jobs) -> Self {
-        Self { running: BTreeMap::new(), block_manager, jobs }
+    pub(crate) fn new(
+        block_manager: BlockManagerRef,
+        jobs: Jobs,
+        count: impl Fn(NodeId, u64) + Send + Sync + 'static,
+    ) -> Self {
+        Self { running: BTreeMap::new(), block_manager, jobs, count: Arc::new(count) }
     }
 
     /// `read` fetches the blocks and sends each one's index and outcome. Dropping it must end all its writes.
@@ -37,6 +45,7 @@ impl Fetches {
         self.running.retain(|_, stop| !stop.is_cancelled());
         self.running.insert(id, stop.clone());
         let (progress, mut arrived) = mpsc::channel(op.blocks.len().max(1));
+        let (count, from, bytes) = (self.count.clone(), op.from, op.block_bytes);
         let mut reading = Box::pin(read(op, progress));
         self.jobs.request(async move {
             let tell = |(index, result)| {
@@ -47,6 +56,9 @@ impl Fetches {
                 }
                 let is_foreign = matches!(&result, Fetched::Verified(_, claims) if !admits(claims));
                 let result = if is_foreign { Fetched::Absent } else { result };
+                if matches!(result, Fetched::Verified(..)) {
+                    count(from, bytes);
+                }
                 block_manager.send(In::Fetched { op: id, index, result });
             };
             loop {

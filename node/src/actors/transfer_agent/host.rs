@@ -2,6 +2,8 @@
 
 use crate::actors::block_manager::BlockManagerRef;
 use crate::actors::messages::BlockCall;
+use crate::admin::report;
+use crate::admin::sources::Sources;
 use crate::cluster::admission::Admissions;
 use crate::cluster::duplicate::Duplicates;
 use crate::requests::attempt::Local;
@@ -34,6 +36,7 @@ pub(crate) struct Services {
     pub(crate) duplicates: Duplicates,
     pub(crate) requests: Arc<Requests>,
     pub(crate) weights: Arc<Weights>,
+    pub(crate) sources: Arc<Sources>,
     pub(crate) records_mail: Arc<Semaphore>,
 }
 
@@ -193,7 +196,8 @@ impl transfer::Host for Host {
             let Some(services) = self.services() else {
                 return Reply::Failed("it is starting".into());
             };
-            let Requests { local, orders, tables, usage, dispatcher, .. } = &*services.requests;
+            let Requests { local, orders, tables, usage, dispatcher, journal, .. } =
+                &*services.requests;
             let reply = match call {
                 Call::Order(order) => orders.to(local.members.id, order).await.map(Reply::Done),
                 Call::Purges(..) | Call::Tables(_) => Ok(tables.answer(from, call).await),
@@ -215,6 +219,20 @@ impl transfer::Host for Host {
                     let answer =
                         tokio::task::spawn_blocking(move || services.answer(question)).await;
                     answer.ok().flatten().map(Reply::Models).ok_or("it does not have that".into())
+                }
+                Call::Report(step_s, rows) => {
+                    let report = report::of(&services.sources, step_s, rows as usize).await;
+                    serde_json::to_string(&report)
+                        .map(Reply::Json)
+                        .map_err(|error| error.to_string())
+                }
+                Call::Explain(id, tenant) => {
+                    let shows_text =
+                        tenant.as_ref().is_some_and(|it| local.context.may_hold(&from, it));
+                    let found = journal.explain(&id, tenant.as_ref(), shows_text);
+                    found
+                        .map(|it| Reply::Json(it.to_string()))
+                        .ok_or("it does not know that request".into())
                 }
                 Call::Usage(theirs, wanted) => {
                     Ok(Reply::Usage(usage.answer(&from, theirs, wanted)))

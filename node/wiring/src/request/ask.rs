@@ -371,7 +371,7 @@ impl Ask {
                 self.tried.clear();
                 self.enforce_budget(new, now, out);
             }
-            StreamItem::Ignored(_) | StreamItem::Output(_) => pass(item),
+            StreamItem::Ignored(_) | StreamItem::Output(_) | StreamItem::Fetched(_) => pass(item),
             StreamItem::Finished(Finish { reason: FinishReason::ContextFull, .. })
                 if self.sources.is_some() =>
             {

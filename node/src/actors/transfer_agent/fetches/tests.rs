@@ -28,7 +28,7 @@ struct Bench {
 
 async fn bench() -> Bench {
     let (actor, mailbox) = recorder().await;
-    let fetches = Fetches::new(BlockManagerRef(actor), Jobs::default());
+    let fetches = Fetches::new(BlockManagerRef(actor), Jobs::default(), |_, _| {});
     Bench { clock: Clock::start(), fetches, mailbox, received: Vec::new() }
 }
 
