@@ -46,6 +46,10 @@ use std::io::Write;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Threads for blocking work take turns, so with tokio's 10 s those of a burst never end. Each keeps about 10 MiB
+/// of the allocator's.
+const THREAD_IDLE_MAX: std::time::Duration = std::time::Duration::from_millis(250);
+
 fn main() {
     let cli = match Cli::read() {
         Ok(cli) => cli,
@@ -55,7 +59,10 @@ fn main() {
         },
     };
     limits::raise_open_files();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .thread_keep_alive(THREAD_IDLE_MAX)
+        .enable_all()
+        .build();
     let outcome = match runtime {
         Ok(runtime) => {
             let outcome = runtime.block_on(run(cli.command));

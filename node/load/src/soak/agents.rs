@@ -173,9 +173,19 @@ impl Agents {
         }
         if let Some(response) = previous.as_str().filter(|_| number.is_multiple_of(29)) {
             let url = format!("{}/v1/responses/{response}", self.entry(number));
-            let client = &tenant.finishes.client;
-            client.get(&url).await?;
-            client.ask(&url, client.request(Method::DELETE, &url)).await?;
+            for method in [Method::GET, Method::DELETE] {
+                let send = || {
+                    tenant
+                        .finishes
+                        .client
+                        .request(method.clone(), &url)
+                        .timeout(super::WITHIN)
+                        .send()
+                };
+                self.repeat(send, |it| Some(it.as_ref().ok()?.status().as_u16()))
+                    .await?
+                    .error_for_status()?;
+            }
             self.ledger().did("responses deleted");
         }
         Ok(())
