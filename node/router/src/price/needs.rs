@@ -115,8 +115,14 @@ impl Prices<'_> {
         } else if reasons().next().is_some()
             && reasons().all(|why| matches!(why, Why::Label | Why::Taint))
         {
+            let sites = &self.query.needs.sites;
+            let within = if sites.is_empty() {
+                String::new()
+            } else {
+                format!(" in this tenant's sites {sites:?}")
+            };
             Refusal::Unsupported(format!(
-                "every node that serves {model} lacks one of the required labels {:?}, or has a taint that the request does not name; `dynamo-node status --json` lists them",
+                "every node that serves {model}{within} lacks one of the required labels {:?}, or has a taint that the request does not name; `dynamo-node status --json` lists them",
                 self.query.needs.require
             ))
         } else {

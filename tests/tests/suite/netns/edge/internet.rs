@@ -184,7 +184,7 @@ impl Host {
                 "tc qdisc add dev wan root tbf rate 10mbit burst 16kb latency 20ms
                  ip address add 10.9.0.{number}/24 dev data; ip link set data up"
             ));
-            format!("--advertise {PUBLIC}.{number}:7600,10.9.0.{number}:7600")
+            format!("--listen 0.0.0.0:7600 --advertise {PUBLIC}.{number}:7600,10.9.0.{number}:7600")
         })
     }
 
