@@ -12,7 +12,7 @@ put() { install -D -m 644 "$1" "$stage/$2"; }
 install -D -s "$1" $stage/bin/dynamo-node
 put deploy/dynamo-node.service lib/systemd/system/dynamo-node.service
 put deploy/dynamo-node.sysusers lib/sysusers.d/dynamo-node.conf
-for file in README.md LICENSE docs/*.md deploy/dynamo-node.toml; do
+for file in README.md LICENSE docs/*.md docs/*.png docs/reference/* deploy/dynamo-node.toml deploy/monitoring/*; do
     put "$file" "share/doc/dynamo-node/$file"
 done
 for file in bash-completion/completions/dynamo-node zsh/vendor-completions/_dynamo-node \

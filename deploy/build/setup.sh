@@ -74,6 +74,7 @@ provided() {
     libssl-dev) echo '#include <openssl/sha.h>' | cc -E -o "$probe" - ;;
     iproute2) have ip && have tc ;;
     nftables) have nft ;;
+    chromium-driver) have chromedriver ;;
     xz-utils) have xz ;;
     qemu-system-x86) have qemu-system-x86_64 ;;
     busybox-static) have busybox && ! ldd "$(command -v busybox)" ;;

@@ -42,9 +42,7 @@ groups:
         annotations:
           summary: "An engine of {{ $labels.instance }} died or hung. `dynamo-node status` there gives the cause."
       - alert: DynamoWarning
-        expr: >-
-          dynamo_node_warnings > 0 or dynamo_node_nvme_quarantined > 0
-          or dynamo_node_paths_missing > 0 or dynamo_node_block_paths_degraded > 0
+        expr: dynamo_node_warnings > 0 or dynamo_node_nvme_quarantined > 0 or dynamo_node_paths_missing > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -95,7 +95,11 @@ fn choose(
     match recipes.pop_first() {
         Some((_, only)) if recipes.is_empty() => Ok(only),
         _ if !names.is_empty() => Err(CliError::usage(
-            format!("the member serves {}", names.join(", ")),
+            format!(
+                "the member serves {}{}",
+                names.join(", "),
+                wanted.map_or(String::new(), |it| format!(", but not {it:?}"))
+            ),
             "name one of them with --model",
         )),
         _ if !reasons.is_empty() => Err(CliError::usage(

@@ -56,6 +56,7 @@ fn log(record: &Record) {
         session = record.session.as_ref().map(|it| it.as_str()),
         status = record.status,
         outcome = record.ended.map(Ended::name),
+        cause = record.cause,
         node = record.serving().map(|it| tracing::field::display(it.node.short())),
         prompt = record.prompt.total(),
         cached = record.prompt.cached(),

@@ -6,18 +6,15 @@ usage: access_bench.py DYNAMO_NODE [NODES]
 import http.client
 import json
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from statistics import median
 
-from servers import ask, free_port, running
+import mocks
+from servers import ask
 
-CONFIG = '[engine]\nkind = "mock"\n[dram]\nmib = 1\n[nvme]\nmib = 0\n'
-# So many nodes on one machine would use its cores for heartbeats. Changes of access do not travel with these.
-RARE_HEARTBEATS = "[gossip]\nheartbeat_ms = 10000\nsuspect_ms = 40000\ndead_ms = 80000\n"
 CHAT = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": 1}
 
 
@@ -33,29 +30,11 @@ def status(connection, key, path="/v1/models", body=None):
     return response.status
 
 
-def alive(port):
-    return sum(node["state"] == "alive" for node in ask(port, "/admin/v1/nodes")["nodes"])
-
-
 @contextmanager
 def cluster(count, config=""):
     """Yields the HTTP ports and the process ids."""
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as nodes:
-        Path(folder, "node.toml").write_text(CONFIG + config)
-        ports, pids, join = [], [], ["start"]
-        for n in range(count):
-            port, listen = free_port(), free_port()
-            flags = f"--config node.toml --data-dir {n} --http {port} --listen {listen}".split()
-            wait = nodes.enter_context(running([sys.argv[1], *join, *flags], Path(folder, f"{n}.log"), port, cwd=folder))
-            wait()
-            while not Path(folder, "0/join-token").exists():
-                time.sleep(0.05)
-            ports.append(port)
-            pids.append(wait.pid)
-            join = join if n else ["join", str(listen), "--token-file", "0/join-token"]
-        while any(alive(port) < count for port in ports):
-            time.sleep(0.5)
-        yield ports, pids
+    with mocks.cluster(sys.argv[1], count, config) as nodes:
+        yield [it.port for it in nodes], [it.pid for it in nodes]
 
 
 def add_key(port, tenant):
@@ -71,7 +50,7 @@ def confirmed_ms(port, path, body):
 
 
 def revocations(count):
-    with cluster(count, RARE_HEARTBEATS) as (ports, _):
+    with cluster(count, mocks.RARE_HEARTBEATS) as (ports, _):
         keys, removals = [], []
         for port in ports[:3]:
             key = add_key(port, "a")

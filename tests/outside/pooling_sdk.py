@@ -8,13 +8,16 @@ TEXTS = ["Cats sleep for most of the day.", "fn main() { println!(\"hi\"); }", "
 
 
 def answers(url):
+    """Of single inputs, because the last digits depend on the batch."""
     client = openai.OpenAI(base_url=f"{url.rstrip('/')}/v1", max_retries=0)
     if sys.argv[1] == "rerank":
-        bodies = [{"model": "m", "query": "How long do cats sleep?", "documents": TEXTS} | more for more in ({}, {"top_n": 1})]
-        found = [client.post("/rerank", body=body, cast_to=object) for body in bodies]
-        assert found[0]["results"][0]["index"] == 0, found
-        return [(it["results"], it["usage"]) for it in found]
-    # One input each, because the numbers depend on the batch. The SDK asks for base64 unless it is told a format.
+
+        def rank(**body):
+            return client.post("/rerank", body={"model": "m", "query": "How long do cats sleep?"} | body, cast_to=object)
+
+        assert [it["index"] for it in rank(documents=TEXTS[::-1], top_n=1)["results"]] == [2]
+        return [(it["results"], it["usage"]) for it in (rank(documents=[text]) for text in TEXTS)]
+    # The SDK asks for base64 unless it is told a format.
     settings = [{"input": TEXTS[0]}, {"input": TEXTS[1:2], "encoding_format": "float"}, {"input": [101, 4937, 102]}]
     found = [client.embeddings.create(model="m", **it) for it in settings]
     assert [len(it.embedding) for it in client.embeddings.create(model="m", input=TEXTS * 100).data] == [384] * 300

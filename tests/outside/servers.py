@@ -25,14 +25,14 @@ def free_port():
                 return port
 
 
-def send(port, path, body=None):
-    data = body and json.dumps(body).encode()
-    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data, {"content-type": "application/json"})
+def send(port, path, body=None, headers=()):
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data, {"content-type": "application/json"} | dict(headers))
     return HTTP.open(request)
 
 
-def ask(port, path, body=None):
-    return json.loads(send(port, path, body).read() or "null")
+def ask(port, path, body=None, headers=()):
+    return json.loads(send(port, path, body, headers).read() or "null")
 
 
 @contextmanager

@@ -385,7 +385,7 @@ def no_nixl():
 
 def pooling(route, name):
     """The OpenAI SDK asks a node without an engine, and the server itself."""
-    with vllm_pair.nodes(BINARY, VLLM, name, f"{FLOAT} --enforce-eager", count=1, usual=False) as (node,):
+    with vllm_pair.nodes(BINARY, VLLM, name, f"{FLOAT} --enforce-eager --gpu-memory-utilization 0.2", count=1, usual=False) as (node,):
         entry = next(it["http"] for it in node.status()["nodes"] if it["id"] != node.id)
         command = [Path(VLLM).with_name("python"), Path(__file__).with_name("pooling_sdk.py"), route, entry, node.engine()["url"]]
         variables = Path(f"/proc/{node.engine()['pid']}/environ").read_text().split("\0")
@@ -421,7 +421,7 @@ def images():
         end = (look(first, picture(1))[3]["prompt_tokens"] - 1) // 64 * 64
 
         def has_all():
-            candidates = ask(second.port, "/admin/v1/route/explain", body(second, picture(1)))["candidates"]
+            candidates = ask(second.port, "/admin/v1/route/explain", body(second, picture(1)) | {"nvext": {"cache_salt": "s"}})["candidates"]
             return all(it["estimate"]["computed_tokens"] <= 64 and not it.get("wait_ms") for it in candidates)
 
         until("both nodes know the prefix", has_all)

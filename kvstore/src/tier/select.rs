@@ -104,14 +104,20 @@ impl Tier {
 
     /// Each tenant's blocks. A large tier is sampled, so that counting holds nothing up.
     pub(crate) fn tenants(&self) -> impl Iterator<Item = (protocol::block::Tier, TenantId, u64)> {
-        const SAMPLES: u32 = 4096;
-        let (slots, mut counts) = (self.pool.counts().total(), BTreeMap::<_, u64>::new());
-        let step = slots.div_ceil(SAMPLES).max(1);
-        let nodes = (0..slots).step_by(step as usize).filter_map(|slot| self.node(SlotId(slot)));
-        for owner in nodes.filter_map(|it| it.owner.as_deref()) {
-            *counts.entry(&owner.tenant).or_default() += u64::from(step);
+        const SAMPLES: u32 = 16_384;
+        let (slots, mut counts, mut sampled) =
+            (self.pool.counts().total(), BTreeMap::<_, u64>::new(), 0);
+        for node in (0..slots)
+            .step_by(slots.div_ceil(SAMPLES).max(1) as usize)
+            .filter_map(|slot| self.node(SlotId(slot)))
+        {
+            sampled += 1;
+            node.owner.iter().for_each(|owner| *counts.entry(&owner.tenant).or_default() += 1);
         }
-        counts.into_iter().map(|(tenant, blocks)| (self.name, tenant.clone(), blocks))
+        let all = self.slots.len() as u64;
+        counts
+            .into_iter()
+            .map(move |(tenant, blocks)| (self.name, tenant.clone(), blocks * all / sampled))
     }
 
     pub(crate) fn level(&self, slot: SlotId) -> Option<Level> {

@@ -124,6 +124,7 @@ impl Job {
             priority: self.priority,
             arrived: self.arrived,
             serving_node: self.serving_node,
+            trace: self.trace,
             sink: self.sink,
             guard: self.guard,
         })

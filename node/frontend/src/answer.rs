@@ -237,6 +237,7 @@ impl Answer {
         }
         if let Step::Began(started) = &step {
             self.told.queue = started.queued;
+            self.recording.iter().for_each(|it| _ = it.with(|it| it.prompt = started.prompt));
             self.miss.found(started.prompt, &self.told.serving_node, &self.told.outcome);
         }
         let begins = !self.began && !matches!(step, Step::Failed(_));
@@ -274,7 +275,11 @@ impl Answer {
             }
             Step::Failed(refusal) => {
                 self.source = Source::Over;
-                let status = ApiError::from(refusal.clone()).status(Dialect::OpenAi).as_u16();
+                let error = ApiError::from(refusal.clone());
+                self.recording
+                    .iter()
+                    .for_each(|it| _ = it.with(|it| it.cause = Some(error.kind.name())));
+                let status = error.status(Dialect::OpenAi).as_u16();
                 self.record(
                     Some(if self.began { Ended::Failed } else { Ended::of_error(status) }),
                     self.translator.usage(),
@@ -306,7 +311,7 @@ impl Answer {
         recording.with(|it| {
             it.gaps.add(&self.gaps);
             (it.ended, it.output) = (it.ended.max(ended), it.output.saturating_add(usage.output));
-            it.prompt = if it.prompt.total() == 0 { usage.sources } else { it.prompt };
+            it.prompt = if self.began { usage.sources } else { it.prompt };
         });
     }
 

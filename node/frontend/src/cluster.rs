@@ -70,13 +70,13 @@ pub trait Cluster: Send + Sync + 'static {
         Arc::default()
     }
 
-    /// Asks the other members what [`crate::Journal::explain`] says there.
+    /// Asks the other members what [`crate::Journal::explain`] says there. The error lists those that did not answer.
     fn explain(
         &self,
         _id: String,
         _tenant: Option<TenantId>,
-    ) -> BoxFuture<'static, Option<serde_json::Value>> {
-        Box::pin(std::future::ready(None))
+    ) -> BoxFuture<'static, Result<serde_json::Value, Vec<NodeId>>> {
+        Box::pin(std::future::ready(Err(Vec::new())))
     }
 
     /// Whether this key opens the admin routes.

@@ -60,6 +60,27 @@ pub(crate) enum Kind {
     Failed,
 }
 
+impl Kind {
+    /// For the log.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Invalid | Self::NoPath | Self::NoMethod | Self::NoUpgrade => "bad_request",
+            Self::NoModel => "unknown_model",
+            Self::NotFound | Self::NoPrevious => "not_found",
+            Self::TooLarge => "body_too_large",
+            Self::Late => "body_too_slow",
+            Self::TooLong { .. } => "prompt_too_long",
+            Self::Unauthorised => "bad_key",
+            Self::WrongSite => "wrong_site",
+            Self::RateLimited => "over_quota",
+            Self::Busy => "overloaded",
+            Self::NoTarget => "no_engine",
+            Self::Lost => "node_lost",
+            Self::Failed => "server_error",
+        }
+    }
+}
+
 /// An error as a client meets it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ApiError {
@@ -238,6 +259,7 @@ impl ApiError {
         let mut response =
             Response::new(Body::from(self.body(dialect, request, false).to_string()));
         *response.status_mut() = self.status(dialect);
+        response.extensions_mut().insert(self.kind);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(seconds) = self.retry_after {

@@ -39,9 +39,9 @@ impl Histogram {
         self.counts.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Each bucket's upper bound and count. The last bound is `f64::MAX`.
+    /// Each bucket's upper bound and count. The last bound is infinite.
     pub fn buckets(&self) -> impl Iterator<Item = (f64, u64)> {
-        BOUNDS.into_iter().chain([f64::MAX]).zip(self.counts)
+        BOUNDS.into_iter().chain([f64::INFINITY]).zip(self.counts)
     }
 
     /// In seconds, interpolated within its bucket as Prometheus does.
@@ -49,7 +49,7 @@ impl Histogram {
         let (mut rank, mut low) = (share * self.count() as f64, 0.0);
         for (high, count) in self.buckets() {
             if count > 0 && rank <= count as f64 {
-                return Some(if high == f64::MAX {
+                return Some(if high.is_infinite() {
                     low
                 } else {
                     low + (high - low) * rank / count as f64

@@ -1,5 +1,6 @@
 //! Makes a [`Record`] of each request for a model, reports it once when it has ended, and keeps the latest.
 
+use crate::error::Kind;
 use crate::record::{Ended, Record, SharedRecord};
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method};
@@ -27,6 +28,8 @@ const ROUTES: [&str; 7] = [
 /// Requests that can be asked about, and for how long.
 const KEPT: usize = 4096;
 const KEPT_FOR: Duration = Duration::from_secs(3600);
+/// Fewest digits of an id that name a request.
+const PREFIX_MIN: u32 = 8;
 /// Longest id of a client, as in OpenAI's API.
 const CLIENT_ID_MAX: usize = 512;
 
@@ -59,9 +62,14 @@ impl Journal {
     /// The answer of `why-miss` about the request with this id, ours or its client's. Without a tenant it is for an
     /// admin, who may ask about all requests. Only a tenant is shown text, and only if `shows_text`.
     pub fn explain(&self, id: &str, tenant: Option<&TenantId>, shows_text: bool) -> Option<Value> {
-        let ours = u128::from_str_radix(id, 16).ok().map(RequestId);
+        let digits = Some(id.len() as u32).filter(|it| (PREFIX_MIN..=32).contains(it));
+        let prefix = digits.zip(u128::from_str_radix(id, 16).ok());
         let explain = |it: &mut Record| {
-            let is_named = it.id == ours || it.client_id.as_deref() == Some(id);
+            let begins = |(own, (digits, prefix)): (RequestId, (u32, u128))| {
+                own.0 >> (128 - 4 * digits) == prefix
+            };
+            let is_named =
+                it.id.zip(prefix).is_some_and(begins) || it.client_id.as_deref() == Some(id);
             (is_named && (tenant.is_none() || it.tenant.as_ref() == tenant))
                 .then(|| explanation(it, shows_text && tenant.is_some()))
         };
@@ -80,8 +88,16 @@ impl Journal {
 
 fn explanation(record: &Record, shows_text: bool) -> Value {
     let outcome = record.ended.map_or("running", Ended::name);
-    let without_prompt = || json!({"verdict": format!("The request ({outcome}) has no prompt that could be cached.")});
-    let mut all = record.miss.as_ref().map_or_else(without_prompt, |it| it.to_json(shows_text));
+    let mut all =
+        record.miss.as_ref().map_or(json!({"verdict": "It has no prompt that is cached."}), |it| {
+            it.to_json(shows_text)
+        });
+    if record.ended > Some(Ended::Ok) {
+        let cause = record.cause.map_or(String::new(), |it| format!(" ({it})"));
+        let cached =
+            all["verdict"].as_str().filter(|_| record.ttft.is_some()).unwrap_or("It got no token.");
+        all["verdict"] = format!("The request's outcome is {outcome}{cause}. {cached}").into();
+    }
     let ms = |time: Duration| json!(time.as_micros() as f64 / 1e3);
     let times: Map<_, _> =
         record.times().into_iter().map(|(name, time)| (name.into(), ms(time))).collect();
@@ -150,13 +166,9 @@ pub(crate) async fn record(
     let Some(route) = route.filter(|_| request.method() == Method::POST) else {
         return next.run(request).await;
     };
+    let headers = request.headers();
     let text = |name| {
-        request
-            .headers()
-            .get(name)?
-            .to_str()
-            .ok()
-            .filter(|it| (1..=CLIENT_ID_MAX).contains(&it.len()))
+        headers.get(name)?.to_str().ok().filter(|it| (1..=CLIENT_ID_MAX).contains(&it.len()))
     };
     let echoed = text("x-request-id").and_then(|it| HeaderValue::from_str(it).ok());
     let client_id = text("x-request-id").or(text("x-client-request-id")).map(String::from);
@@ -171,6 +183,7 @@ pub(crate) async fn record(
     let named =
         || u128::from_str_radix(response.headers().get("request-id")?.to_str().ok()?, 16).ok();
     recording.with(|it| {
+        it.cause = it.cause.or(response.extensions().get().copied().map(Kind::name));
         (it.status, it.id) = (status, it.id.or_else(|| named().map(RequestId)));
         it.ended = if status >= 400 {
             Some(Ended::of_error(status))

@@ -4,7 +4,7 @@ mod answering;
 mod body;
 mod choices;
 mod kept;
-mod layouts;
+pub(crate) mod layouts;
 mod loading;
 mod missed;
 mod models;
@@ -386,7 +386,14 @@ impl App {
         match self.prepared(bytes, first).await? {
             ControlFlow::Break(done) => Ok(done),
             ControlFlow::Continue((mut resolved, then)) => {
-                self.find_layouts(&mut resolved.ask, &resolved.served, caller).await?;
+                layouts::find(
+                    self.cluster.as_ref(),
+                    &self.layouts,
+                    &mut resolved.ask,
+                    &resolved.served,
+                    caller,
+                )
+                .await?;
                 self.prepared(bytes, move |client| then(resolved, client)).await
             }
         }
@@ -440,7 +447,7 @@ impl App {
         drop(held);
         recording.with(|it| {
             (it.model, it.session) =
-                (ready.served.name.clone(), ready.prepared.prompt.session.clone())
+                (ready.served.name.clone(), ready.prepared.prompt.session.clone());
         });
         self.settle(&mut ready).await?;
         self.charge(&tenant, ready.prepared.shape.prompt_tokens, counted)?;

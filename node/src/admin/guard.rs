@@ -123,7 +123,7 @@ pub(crate) async fn guard(
     problem(
         StatusCode::FORBIDDEN,
         "this endpoint needs a direct loopback connection (no proxy) or the node's admin key \
-         (Authorization: Bearer …; the key is in DATA_DIR/admin-key), or a key of `dynamo-node keys add --role`",
+         (Authorization: Bearer …; the key is in DATA_DIR/admin-key), or a key of `dynamo-node keys add --role admin` (or `metrics`, for /metrics)",
     )
 }
 

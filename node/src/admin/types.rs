@@ -301,8 +301,10 @@ responses! {
         tenants: Vec<TenantRow>,
     }
 
+    /// Each setting that is made is a further field, as in the flags of `tenants set`.
     struct TenantRow {
         name: String,
+        /// Only if it is bound to some.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         sites: Vec<String>,
         #[serde(flatten)]

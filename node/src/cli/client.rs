@@ -82,7 +82,10 @@ pub(crate) async fn send(
         }
         CliError::new(
             format!("no node answers at {node}: {cause}"),
-            format!("start one with `dynamo-node start`, or {CHECK_NODE}"),
+            match error.is_timeout() {
+                true => "check its machine, or name another member with --node".into(),
+                false => format!("start one with `dynamo-node start`, or {CHECK_NODE}"),
+            },
         )
     };
     let answer = request.send().await.map_err(silent)?;
@@ -120,6 +123,10 @@ pub(crate) async fn send(
             "give --node the node's admin listener (--admin) if it has one; an older release lacks this command"
         }
         404 if admin => CHECK_NODE,
+        404 if message.is_none() => {
+            "give --node the node's HTTP listener (--http), not its admin listener"
+        }
+        404 => "`dynamo-node top` lists the latest requests",
         409 if admin => "nothing has changed",
         _ if message.is_none() => CHECK_NODE,
         503 if admin => "try again when the node has printed `ready`",

@@ -104,23 +104,22 @@ pub(crate) async fn run(Args { status, once, minutes }: &Args) -> Result<(), Cli
             }
         }
     };
-    let drawing =
-        async {
-            loop {
-                let ((width, height), (snapshot, failure)) =
-                    (size().unwrap_or((80, 24)), changes.borrow_and_update().clone());
-                let mut lines = screen::lines(&snapshot, width, Some(height));
-                lines.iter_mut().take(1).zip(failure).for_each(|(line, why)| {
-                    *line = screen::cut(&format!("NOT CURRENT: {why}"), width)
-                });
-                write(&format!("\x1b[H\x1b[2K{}\x1b[0m", lines.join("\r\n\x1b[2K")));
-                write(if lines.len() < height { "\r\n\x1b[J" } else { "" });
-                tokio::select! {
-                    _ = changes.changed() => {}
-                    _ = resized.recv() => {}
-                }
+    let drawing = async {
+        loop {
+            let ((width, height), (snapshot, failure)) =
+                (size().unwrap_or((80, 24)), changes.borrow_and_update().clone());
+            let mut lines = screen::lines(&snapshot, width, Some(height));
+            lines.iter_mut().take(1).zip(failure).for_each(|(line, why)| {
+                *line = screen::cut(&format!("NOT CURRENT: {why}"), width);
+            });
+            write(&format!("\x1b[H\x1b[2K{}\x1b[0m", lines.join("\r\n\x1b[2K")));
+            write(if lines.len() < height { "\r\n\x1b[J" } else { "" });
+            tokio::select! {
+                _ = changes.changed() => {}
+                _ = resized.recv() => {}
             }
-        };
+        }
+    };
     tokio::select! {
         () = asking => {}
         () = drawing => {}

@@ -102,6 +102,10 @@ pub(crate) async fn why_miss(args: WhyMissArgs) -> Result<(), CliError> {
         print(format_args!("{answer:#}"));
         return Ok(());
     }
+    answer["request"]
+        .as_str()
+        .filter(|own| *own != id)
+        .inspect(|own| print(format_args!("Request {}", own.escape_debug())));
     print(format_args!("{}", answer["verdict"].as_str().unwrap_or_default()));
     let parting = &answer["first_divergence"];
     if parting["before"].is_string() {

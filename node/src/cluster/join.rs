@@ -84,21 +84,24 @@ fn from_multiaddr(text: &str) -> Option<String> {
 pub(crate) fn token(args: &JoinArgs) -> Result<JoinToken, CliError> {
     let help =
         "copy DATA_DIR/join-token from a member to this machine and pass it with --token-file";
-    let text = match (&args.token_file, std::env::var("DYNAMO_JOIN_TOKEN")) {
+    let text = match (
+        &args.token_file,
+        std::env::var("DYNAMO_JOIN_TOKEN").ok().filter(|it| !it.is_empty()),
+    ) {
         (Some(file), _) => read_text(file).map_err(|error| {
             CliError::usage(
                 format!("cannot read the token file {}: {error}", common::files::shown(file)),
                 help,
             )
         })?,
-        (None, Ok(text)) => text,
-        (None, Err(_)) if std::io::stdin().is_terminal() => {
+        (None, Some(text)) => text,
+        (None, None) if std::io::stdin().is_terminal() => {
             eprint!("join token: ");
             let mut line = String::new();
             std::io::stdin().lock().read_line(&mut line).map_err(|e| CliError::new(e, help))?;
             line
         }
-        (None, Err(_)) => return Err(CliError::usage("no join token was given", help)),
+        (None, None) => return Err(CliError::usage("no join token was given", help)),
     };
     let mut text = Zeroizing::new(text);
     // Terminals and mail programs wrap a line as long as a token.

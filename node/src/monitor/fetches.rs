@@ -59,7 +59,7 @@ impl Fetches {
                 match found.iter_mut().find(|it| it.from == noted.from) {
                     Some(known) => {
                         (known.began, known.ended) =
-                            (known.began.min(began), known.ended.max(ended))
+                            (known.began.min(began), known.ended.max(ended));
                     }
                     None => found.push(Fetch { from: noted.from, began, ended }),
                 }

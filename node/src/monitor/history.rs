@@ -145,7 +145,7 @@ mod tests {
         assert!(history.0.len() <= 721);
         for step_s in [5, 60] {
             let window = history.window(at(7202), step_s);
-            assert!(window.steps.values().map(|it| it.requests).eq([step_s.into(); STEPS]));
+            assert!(window.steps.values().map(|it| it.requests).eq([u64::from(step_s); STEPS]));
             assert_eq!(window.classes["a"].requests, u64::from(step_s) * 60 + 3);
         }
         assert_eq!(history.window(at(7300), 5).steps.keys().next(), Some(&19));

@@ -89,10 +89,10 @@ impl Table {
     pub(crate) fn register(mut self, registry: &mut Registry) {
         // The series of requests that have no labels is always there, so that each metric is.
         self.series([""; 3]);
-        let labelled = |([model, class, tenant], series)| {
+        let labelled = |([model, class, tenant], series): ([String; 3], Series)| {
             (vec![("model", model), ("class", class), ("tenant", tenant)], series)
         };
-        let all: Vec<(Labels, Series)> = self.0.into_iter().map(labelled).collect();
+        let all: Vec<_> = self.0.into_iter().map(labelled).collect();
         for (at, (name, help)) in HISTOGRAMS.into_iter().enumerate() {
             registry.register(
                 name,

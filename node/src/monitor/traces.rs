@@ -6,6 +6,7 @@ use frontend::{Record, SharedRecord};
 use parking_lot::Mutex;
 use protocol::id::NodeId;
 use protocol::trace::TraceParent;
+use serde_json::Value;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,6 +22,8 @@ const SEND_WITHIN: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// What a node that stops spends on its last traces.
 const LAST_WITHIN: Duration = Duration::from_secs(1);
+
+const CHECK_ENDPOINT: &str = "check that otlp.endpoint names its HTTP port, usually 4318";
 
 pub(crate) struct Exporter {
     config: LiveConfig,
@@ -60,10 +63,12 @@ impl Exporter {
             return;
         }
         let mut waiting = self.waiting.lock();
-        match waiting.len() {
-            WAITING_MAX.. => return drop(self.counts[1].fetch_add(1, Ordering::Relaxed)),
-            0 => self.offered.notify_one(),
-            _ => {}
+        if waiting.len() >= WAITING_MAX {
+            self.counts[1].fetch_add(1, Ordering::Relaxed);
+            return;
+        }
+        if waiting.is_empty() {
+            self.offered.notify_one();
         }
         waiting.push_back(shared.clone());
     }
@@ -71,9 +76,7 @@ impl Exporter {
     pub(crate) fn warning(&self) -> Option<String> {
         let why =
             self.failure.lock().clone().filter(|_| !self.config.load().otlp.endpoint.is_empty())?;
-        Some(format!(
-            "traces are not exported: {why}; check that otlp.endpoint names a collector's HTTP port, usually 4318"
-        ))
+        Some(format!("traces are not exported: {why}"))
     }
 
     pub(crate) async fn run(&self, stop: CancellationToken) {
@@ -135,20 +138,24 @@ impl Exporter {
         if let Some(key) = config.key().map_err(|why| (why, true))? {
             request = request.bearer_auth(&*key);
         }
-        let answer = request.body(batch.finish()).send().await;
         let unreached = |error: reqwest::Error| {
-            if error.is_timeout() {
-                "the collector does not answer in time"
-            } else {
-                "the collector cannot be reached"
-            }
-        };
-        match answer.map_err(|error| (unreached(error).to_owned(), true))?.status() {
-            status if status.is_success() => Ok(()),
-            status => Err((
-                format!("the collector answers {status}"),
-                matches!(status.as_u16(), 429 | 502..=504),
-            )),
+            match error.is_timeout() {
+            true => ("the collector does not answer in time; check its load, or lower otlp.sample_percent".into(), true),
+            false => (format!("the collector cannot be reached; {CHECK_ENDPOINT}"), true),
         }
+        };
+        let mut answer = request.body(batch.finish()).send().await.map_err(unreached)?;
+        let (status, body) =
+            (answer.status(), answer.chunk().await.ok().flatten().unwrap_or_default());
+        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let rejected = body["partialSuccess"]["rejectedSpans"].to_string();
+        let (remedy, retries) = match status.as_u16() {
+            200..300 if !rejected.contains(|it| matches!(it, '1'..='9')) => return Ok(()),
+            200..300 => ("it rejects some spans, and its log says why", false),
+            401 | 403 => ("put its token in otlp.key_file", false),
+            429 | 502..=504 => ("check its load", true),
+            _ => (CHECK_ENDPOINT, false),
+        };
+        Err((format!("the collector answers {status}; {remedy}"), retries))
     }
 }

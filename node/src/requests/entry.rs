@@ -82,7 +82,7 @@ impl Requests {
             placement.needs(class.as_deref(), want.needs).map_err(Refusal::Unsupported)?;
         want.record.with(|it| {
             (it.class, it.targets) =
-                (class.unwrap_or("default".into()), [needs.ttft_ms, needs.itl_ms])
+                (class.unwrap_or("default".into()), [needs.ttft_ms, needs.itl_ms]);
         });
         needs.sites = self.local.context.bindings.load().sites(&prompt.tenant).to_vec();
         let worker = |number| {

@@ -14,7 +14,7 @@ const FETCHES_MAX: usize = 16;
 #[derive(Default)]
 pub(super) struct Timeline {
     record: SharedRecord,
-    /// The positions of its last attempt that answers and of its last prefill. Its choices share the record.
+    /// The positions of its last attempt that answers and of its last prefill.
     last: [Option<usize>; 2],
 }
 
@@ -51,7 +51,7 @@ impl Timeline {
 
     pub(super) fn close(&self, is_prefill: bool, cause: Option<Cause>) {
         self.change(is_prefill, |it, now| {
-            (it.closed, it.cause) = (it.closed.or(Some(now)), it.cause.or(cause))
+            (it.closed, it.cause) = (it.closed.or(Some(now)), it.cause.or(cause));
         });
     }
 
@@ -60,12 +60,12 @@ impl Timeline {
         match answer {
             ServeAnswer::Item(StreamItem::Started(started)) => {
                 self.change(false, |it, now| {
-                    it.started = Some((now, Duration::from_nanos(started.queued.0)))
+                    it.started = Some((now, Duration::from_nanos(started.queued.0)));
                 });
             }
             ServeAnswer::Item(StreamItem::Fetched(fetches)) => {
                 self.change(false, |it, _| {
-                    it.fetches = fetches.iter().take(FETCHES_MAX).copied().collect()
+                    it.fetches = fetches.iter().take(FETCHES_MAX).copied().collect();
                 });
             }
             _ => {}

@@ -10,7 +10,7 @@ use frontend::{
 };
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use futures::{StreamExt, TryFutureExt};
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use protocol::access::Role;
 use protocol::event::{MemberState, MemberView};
 use protocol::hash::{ClientSalt, PrefixHash, RoutingKey};
@@ -23,6 +23,7 @@ use protocol::state::{RecordKey, RecordKind, StateError};
 use protocol::tenant::Amounts;
 use protocol::time::Span;
 use protocol::wire::handshake::VERSION;
+use serde_json::Value;
 use std::sync::Arc;
 
 /// One node's view of the cluster.
@@ -130,21 +131,23 @@ impl Cluster for View {
         &self,
         id: String,
         tenant: Option<TenantId>,
-    ) -> BoxFuture<'static, Option<serde_json::Value>> {
+    ) -> BoxFuture<'static, Result<Value, Vec<NodeId>>> {
         let (peers, call) = (self.requests.orders.peers.clone(), Call::Explain(id, tenant));
         Box::pin(async move {
-            let mut answers: FuturesUnordered<_> = peers
-                .members
-                .others()
-                .into_iter()
-                .map(|it| peers.call_for_json(it, &call))
-                .collect();
-            while let Some(answer) = answers.next().await {
-                if let Ok(found) = answer {
-                    return Some(found);
+            let ask =
+                |member| peers.call_for_json(member, &call).map(move |answer| (member, answer));
+            let (mut answers, mut silent) = (
+                FuturesUnordered::from_iter(peers.members.others().into_iter().map(ask)),
+                Vec::new(),
+            );
+            while let Some((member, answer)) = answers.next().await {
+                match answer {
+                    Ok(Some(found)) => return Ok(found),
+                    Err(_) if !peers.members.is_missing(&member) => silent.push(member),
+                    _ => {}
                 }
             }
-            None
+            Err(silent)
         })
     }
 

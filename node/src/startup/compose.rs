@@ -236,7 +236,7 @@ pub(super) async fn compose(
         records_mail: Arc::new(Semaphore::new(gossip::RECORDS_MAIL_MAX)),
     });
     let fetches = Fetches::new(block_manager.clone(), jobs.clone(), move |from, bytes| {
-        monitor.history.lock().add_fetched(monitor.now(), from, bytes)
+        monitor.history.lock().add_fetched(monitor.now(), from, bytes);
     });
     let state = transfer_agent::State::new(peers.clone(), fetches, services.clone());
     let transfer_agent = supervisor.spawn("transfer agent", TransferAgent, state).await?;

@@ -64,7 +64,7 @@ pub(super) async fn run(
         Some(Ok(())) => {
             let require_keys = tenants.keys.are_required();
             let http = &HttpConfig { require_keys, ..config.load().http.clone() };
-            if let Some(model) = node.view.models().first() {
+            if let Some(model) = node.view.models().iter().find(|it| !it.is_pooling()) {
                 tracing::info!("try it: {}", example::curl(http, address, &model.name));
             }
             if named.is_some() {

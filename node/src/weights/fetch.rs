@@ -5,7 +5,6 @@
 
 use super::Weights;
 use super::lend::BATCH_MAX;
-use super::search::Holders;
 use crate::engines::models;
 use common::CliError;
 use futures::future::try_join_all;
@@ -27,7 +26,22 @@ const LANES: usize = 4;
 /// A batch grows until it takes so long, which is how long a KV block may wait behind it.
 const BATCH_TIME: Duration = Duration::from_millis(100);
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-const RESUME: &str = "check the members that serve the model, and start again to resume";
+const RESUME: &str =
+    "start or check a member that serves the model, and run this command again to resume";
+
+/// The members that have one commit of a model.
+pub(super) struct Holders {
+    pub(super) commit: String,
+    pub(super) listed: Vec<(NodeId, Vec<File>)>,
+}
+
+/// Why a fetch has ended.
+pub(super) enum Failure {
+    /// Another holder may do better.
+    Holder(CliError),
+    /// Of this machine, such as a full disk.
+    Here(CliError),
+}
 
 /// Ranges that nobody fetches yet.
 type Missing = Mutex<BTreeMap<u32, ContentDigest>>;
@@ -43,8 +57,9 @@ struct Lane {
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, HubError> + Send + 'static,
-) -> Result<T, CliError> {
-    Ok(tokio::task::spawn_blocking(work).await.map_err(CliError::bug)??)
+) -> Result<T, Failure> {
+    let done = tokio::task::spawn_blocking(work).await.map_err(CliError::bug);
+    done.and_then(|it| Ok(it?)).map_err(Failure::Here)
 }
 
 impl Weights {
@@ -53,17 +68,17 @@ impl Weights {
         &self,
         name: &Name,
         Holders { commit, mut listed }: Holders,
-    ) -> Result<Name, CliError> {
+    ) -> Result<Name, Failure> {
         // Nodes that fetch at the same time spread over the holders.
         let others = listed.len().saturating_sub(1).max(1);
         listed[1..].rotate_left(usize::from(self.peers.members.id.0[0]) % others);
         let lane = |(holder, _): &(NodeId, _)| {
             let pool = Pool::new(RANGE_BYTES, BATCH_MAX)
-                .map_err(|error| CliError::new(error, "free some memory"))?;
+                .map_err(|error| Failure::Here(CliError::new(error, "free some memory")))?;
             Ok(Lane { holder: *holder, pool, batch: 1, failure: None })
         };
         let mut lanes =
-            listed.iter().cycle().take(LANES).map(lane).collect::<Result<Vec<_>, CliError>>()?;
+            listed.iter().cycle().take(LANES).map(lane).collect::<Result<Vec<_>, Failure>>()?;
         let (began, holders, (first, files), name) =
             (Instant::now(), listed.len().min(LANES), listed.swap_remove(0), name.clone());
         let (model, mb) = (
@@ -85,7 +100,7 @@ impl Weights {
         file: &File,
         first: NodeId,
         lanes: &mut [Lane],
-    ) -> Result<(), CliError> {
+    ) -> Result<(), Failure> {
         let both = || (import.clone(), file.clone());
         let (opening, keeping) = (both(), both());
         let Some(draft) = blocking(move || opening.0.open(&opening.1)).await?.map(Arc::new) else {
@@ -112,10 +127,10 @@ impl Weights {
         });
         let damaged =
             format!("{} has the wrong SHA-256 as member {} has it", file.path, first.short());
-        is_right.await?.then_some(()).ok_or(CliError::new(
+        is_right.await?.then_some(()).ok_or(Failure::Holder(CliError::new(
             damaged,
             "run `dynamo-node pull` with the model there to repair it",
-        ))
+        )))
     }
 
     async fn digests_of(
@@ -123,7 +138,7 @@ impl Weights {
         holder: NodeId,
         file: &File,
         from: u32,
-    ) -> Result<Vec<ContentDigest>, CliError> {
+    ) -> Result<Vec<ContentDigest>, Failure> {
         let count = (file.ranges().saturating_sub(from) as usize).min(DIGESTS_MAX);
         if count == 0 {
             return Ok(Vec::new());
@@ -141,10 +156,10 @@ impl Weights {
             Ok(Ok(Reply::Models(Answer::Digests(digests)))) if digests.len() == count => {
                 Ok(digests)
             }
-            _ => Err(CliError::new(
+            _ => Err(Failure::Holder(CliError::new(
                 format!("member {} no longer gives {}", holder.short(), file.path),
                 RESUME,
-            )),
+            ))),
         }
     }
 
@@ -154,15 +169,15 @@ impl Weights {
         draft: &Arc<Draft>,
         missing: &Missing,
         lanes: &mut [Lane],
-    ) -> Result<(), CliError> {
+    ) -> Result<(), Failure> {
         while !missing.lock().is_empty() {
             if let Some(Lane { holder, failure: Some(why), .. }) =
                 lanes.iter().min_by_key(|it| it.failure.is_some())
             {
-                return Err(CliError::new(
+                return Err(Failure::Holder(CliError::new(
                     format!("no member gives {}: {} {why}", file.path, holder.short()),
                     RESUME,
-                ));
+                )));
             }
             let working = lanes.iter_mut().filter(|it| it.failure.is_none());
             try_join_all(working.map(|lane| self.run_lane(file.id(), draft, missing, lane)))
@@ -178,7 +193,7 @@ impl Weights {
         draft: &Arc<Draft>,
         missing: &Missing,
         lane: &mut Lane,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), Failure> {
         while lane.failure.is_none() {
             self.yield_to_kv().await;
             let batch: Vec<_> = std::iter::from_fn(|| missing.lock().pop_first())

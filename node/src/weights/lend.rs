@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use transfer::ReadBlock;
 
 /// Most ranges of one request, and of all that are on their way.
-pub(super) const BATCH_MAX: u32 = 16;
+pub(super) const BATCH_MAX: u32 = 4;
 const SLOTS: u32 = 128;
 /// The buffers are freed so long after their last use.
 const BUFFERS_KEPT: Duration = Duration::from_secs(10);

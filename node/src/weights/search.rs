@@ -1,5 +1,6 @@
 //! Finds the members that have a model: in this site if possible, so that it crosses the WAN once.
 
+use super::fetch::{Failure, Holders};
 use super::{Offer, Weights};
 use crate::config::EngineConfig;
 use crate::engines::models;
@@ -10,7 +11,7 @@ use protocol::event::MemberView;
 use protocol::id::{EngineId, NodeId};
 use protocol::kv::{Call, Reply};
 use protocol::wire::handshake::VERSION_6;
-use protocol::wire::models::{Answer, File, Question};
+use protocol::wire::models::{Answer, Question};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
@@ -18,17 +19,13 @@ use tokio::time::sleep;
 
 /// Longest wait of a node that has just started for its first news of each member.
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
+/// The same once a holder in its site is known, because a dead member is never heard.
+const HOLDERS_WITHIN: Duration = Duration::from_millis(500);
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// Members of other sites that are asked.
 const FAR_MAX: usize = 16;
 /// Fetches that may fail, each with the digests of another holder.
 const TRIES: usize = 4;
-
-/// The members that have one commit of a model.
-pub(super) struct Holders {
-    pub(super) commit: String,
-    pub(super) listed: Vec<(NodeId, Vec<File>)>,
-}
 
 impl Holders {
     fn among(answers: &[(NodeId, Answer)]) -> Option<Self> {
@@ -72,23 +69,48 @@ impl Weights {
                     settings.model = pinned.to_string();
                     return Ok(());
                 }
-                Err(error) => tracing::warn!("{}", failure.insert(error).message()),
+                Err(Failure::Here(error)) => return Err(error),
+                Err(Failure::Holder(error)) => {
+                    tracing::warn!("{}", failure.insert(error).message());
+                }
             }
             sleep(ASK_EVERY).await;
         }
         let help = "start a member that serves it, or delete mirror.toml in the data folder and join again";
-        let unheld =
-            name.is_local().then(|| CliError::new(format!("no member has {name} now"), help));
-        failure.filter(|_| name.is_local() || models::hub().offline).or(unheld).map_or(Ok(()), Err)
+        match failure {
+            None if name.is_local() => {
+                Err(CliError::new(format!("no member has {name} now"), help))
+            }
+            None => Ok(()),
+            Some(failure) if name.is_local() => Err(failure),
+            // On a machine without internet, the hub's error would hide the cause.
+            Some(failure) => {
+                let downloaded = spawn_blocking(move || models::hub().get(&name))
+                    .await
+                    .map_err(CliError::bug)?;
+                downloaded.map(drop).map_err(|_| failure)
+            }
+        }
     }
 
     /// `None` if it is for this node to download it from the hub.
     async fn search(&self, engine: EngineId, name: &Name, served_name: &str) -> Option<Holders> {
         let (members, began) = (&self.peers.members, Instant::now());
         let is_heard = |view: &MemberView| view.version.is_some() && view.state.is_live();
-        while began.elapsed() < HEARD_WITHIN
-            && members.others().iter().any(|it| members.view_of(it, is_heard) != Some(true))
-        {
+        let serves = |view: &MemberView| {
+            view.offers().any(|it| [served_name, &name.repo].contains(&&*it.model))
+        };
+        loop {
+            let others = members.others();
+            let is = |member, test: &dyn Fn(&MemberView) -> bool| {
+                members.view_of(member, |it| is_heard(it) && test(it)) == Some(true)
+            };
+            let has_holder = others.iter().any(|it| is(it, &serves) && !members.is_far(it));
+            if began.elapsed() >= if has_holder { HOLDERS_WITHIN } else { HEARD_WITHIN }
+                || others.iter().all(|it| is(it, &|_| true))
+            {
+                break;
+            }
             sleep(Duration::from_millis(10)).await;
         }
         let (mut name, mut has_said, mut has_waited) = (name.clone(), false, false);
@@ -115,9 +137,6 @@ impl Weights {
                     sleep(if waits { ASK_EVERY } else { Duration::ZERO }).await;
                     continue;
                 }
-                let serves = |view: &MemberView| {
-                    view.offers().any(|it| [served_name, &name.repo].contains(&&*it.model))
-                };
                 far.retain(|it| self.peers.uncallable(it).is_none());
                 far.sort_by_cached_key(|it| members.view_of(it, serves) != Some(true));
                 far.truncate(FAR_MAX);

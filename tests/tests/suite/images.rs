@@ -81,7 +81,9 @@ async fn turns_after_an_image_are_shared_and_no_image_gets_the_blocks_of_another
         cluster.post(0, CHAT, &question(&[])).await.1["usage"]["prompt_tokens"].as_u64().unwrap();
     assert!(tokens.abs_diff(plain + 2 * u64::from(WIDTH)) < 5, "{tokens} and {plain}");
     eventually("both nodes know the blocks", async || {
-        let (_, explained) = cluster.post(2, "/admin/v1/route/explain", &body(2, "cat", "s")).await;
+        let mut anywhere = body(2, "cat", "s");
+        anywhere["nvext"]["target"].take();
+        let (_, explained) = cluster.post(2, "/admin/v1/route/explain", &anywhere).await;
         let has_all = |it: &Value| {
             it["estimate"]["computed_tokens"].as_u64() <= Some(64)
                 && it["wait_ms"].as_f64() <= Some(0.0)

@@ -79,7 +79,8 @@ async fn every_request_counts_once_and_has_one_line_however_it_ends() {
         Some(std::fs::read_to_string(cluster.fleet.node(0).log_file()).unwrap())
             .filter(|it| it.matches(" request: ").count() == 9)
     });
-    assert!(!log.await.contains("secret plan"));
+    let log = log.await;
+    assert!(!log.contains("secret plan") && log.contains("unknown_model"), "{log}");
     for (outcome, count) in [
         ("ok", 3),
         ("invalid", 2),
@@ -91,14 +92,14 @@ async fn every_request_counts_once_and_has_one_line_however_it_ends() {
     ] {
         assert_eq!(
             total(&cluster, "http_requests_total", &[&format!("\"{outcome}\"")]).await,
-            count.into(),
+            f64::from(count),
             "{outcome}"
         );
     }
     for (name, labels, sum) in [
         ("request_duration_seconds_count", &[][..], 9.0),
         ("ttft_seconds_count", &["model=\"builtin\"", "tenant=\"local\""], 5.0),
-        ("queue_seconds_count", &[], 5.0),
+        ("queue_seconds_bucket", &["le=\"+Inf\""], 5.0),
         ("itl_seconds_count", &["easy"], 4.0),
         ("request_output_tokens_total", &["hard"], 5.0),
         ("slo_requests_total", &["easy", "\"met"], 1.0),
@@ -165,7 +166,7 @@ async fn why_miss_takes_either_id_on_any_node_and_shows_text_only_to_the_tenant(
         }
         ask(id, "api", &other).refused_with(1, &["not found"]);
     }
-    let told = ask(&ids[0], "api", &own).stdout;
+    let told = ask(&ids[1][..8], "api", &own).stdout;
     assert!(
         ["Time in ms: prepare", "queue", "prefill", "decode"].iter().all(|it| told.contains(it)),
         "{told}"
@@ -374,7 +375,7 @@ async fn the_reference_of_metrics_is_current_and_has_all_that_the_dashboard_and_
             .flat_map(|it| it.0.split(',').filter_map(|it| it.split_once('=')));
         let mut values = BTreeMap::<_, BTreeSet<_>>::new();
         labels.filter(|it| it.0 != "le").for_each(|(label, value)| {
-            _ = values.entry(label).or_default().insert(value.trim_matches('"'))
+            _ = values.entry(label).or_default().insert(value.trim_matches('"'));
         });
         let label =
             |(label, values): (&str, BTreeSet<&str>)| match Vec::from_iter(values).join(", ") {
@@ -405,7 +406,7 @@ async fn the_reference_of_metrics_is_current_and_has_all_that_the_dashboard_and_
             assert!(rows.contains_key(used.trim_end_matches("_bucket")), "{used}");
         }
     }
-    let head = "# Metrics\n\nWritten from a node's `/metrics` by a test. [Monitoring](../monitoring.md#metrics) explains the labels of requests.\n\n\
+    let head = "# Metrics\n\nWritten from a node's `/metrics` by a test. [Monitoring](../monitoring.md#metrics) explains the labels of requests.\nThe metrics of the bucket and of the NVMe tier's files are there only with these.\n\n\
                 | Name | Type | Labels | Meaning |\n|---|---|---|---|\n";
     common::generated::check(
         "metrics.md",

@@ -61,7 +61,7 @@ async fn any_node_embeds_and_reranks_counts_usage_and_names_mistakes() {
         (EMBED, json!({"model": "r", "input": "a"}), RERANK),
         (RERANK, json!({"model": "r", "query": "q", "documents": []}), "empty"),
         (RERANK, json!({"model": "r", "documents": ["a"]}), "query"),
-        ("/v1/chat/completions", json!({"model": "e", "messages": hello}), EMBED),
+        ("/v1/chat/completions", json!({"model": "e", "messages": hello}), "only embeds"),
     ] {
         let (status, error) = cluster.post(0, path, &body).await;
         assert!(status == 400 && error.to_string().contains(cause), "{cause}: {status} {error}");

@@ -423,7 +423,7 @@ async fn embeddings_are_those_of_the_server() {
     let Some(ollama) = Real::ollama(&bench, "").await else { return };
     for server in [llama_cpp, ollama] {
         let cluster = Cluster::mixed(vec![entry_only(), server.node("")]).await;
-        let body = json!({"model": cluster.model, "input": ["1 and", "3 ping pong"]});
+        let body = json!({"model": cluster.model, "input": ["and 1", "and 3"]});
         let direct = http().post(format!("{}/v1/embeddings", server.url)).json(&body);
         let direct: Value = direct.send().await.unwrap().json().await.unwrap();
         let (_, ours) = cluster.post(0, "/v1/embeddings", &body).await;

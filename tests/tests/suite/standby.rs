@@ -40,7 +40,7 @@ async fn an_idle_engine_stops_and_the_next_turn_starts_it_and_is_cached() {
     are_gone(&left).await;
     assert_eq!(cluster.get(0, "/v1/models").await["data"][0]["id"], cluster.model);
     assert!(cluster.command(0, "status").stdout.contains("(standby)"));
-    assert_eq!(cluster.http.get(cluster.url(1, "/ready")).send().await.unwrap().status(), 200);
+    assert_eq!(cluster.http.get(cluster.url(1, "/health")).send().await.unwrap().status(), 200);
 
     let next = cluster.answer(&cluster.call(0, &text)).await;
     assert!(next.token_ids == first.token_ids && next.cached.dram > 300, "{next:?}");
@@ -59,7 +59,10 @@ async fn a_client_gets_heartbeats_while_an_engine_starts_and_only_one_node_start
     let ask = async |entry| {
         let request = cluster.http.post(cluster.url(entry, "/v1/chat/completions"));
         let mut response = request.json(&body(&cluster, "Hello", 4, true)).send().await.unwrap();
-        assert!(response.chunk().await.unwrap().unwrap().starts_with(b":"));
+        // The role, and a heartbeat.
+        for _ in 0..2 {
+            assert!(response.chunk().await.unwrap().unwrap().starts_with(b"data: "));
+        }
         response
     };
     let waiting = futures::future::join_all([0, 1, 2].map(ask)).await;
@@ -121,7 +124,13 @@ async fn a_lasting_queue_starts_one_more_engine() {
     tokio::join!(is(&cluster, 1, "standby"), is(&cluster, 2, "standby"));
     let mut endless = chat(&cluster, "Hello", 100_000, json!({})).await;
     endless.content().await;
-    let queued = cluster.answer(&cluster.call(0, "And I?")).await;
-    assert_ne!(queued.serving_node, cluster.id(0));
+    let _queued = chat(&cluster, "And I?", 4, json!({})).await;
+    eventually("another engine runs", async || {
+        let nodes = cluster.get(0, "/admin/v1/status").await["nodes"].take();
+        (nodes.as_array()?.iter().filter(|it| it["engines"] != json!([])).count() == 2)
+            .then_some(())
+    })
+    .await;
+    assert_ne!(cluster.answer(&cluster.call(0, "Next")).await.serving_node, cluster.id(0));
     assert_eq!(starts(&cluster, 1).await + starts(&cluster, 2).await, 1);
 }

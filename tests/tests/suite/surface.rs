@@ -66,6 +66,7 @@ async fn status_has_the_documented_shape() {
             "path",
             "peering",
             "site",
+            "standby",
             "state",
             "taints",
             "wire",

@@ -78,11 +78,11 @@ impl Record {
         borders.sort();
         borders.dedup();
         for pair in borders.windows(2) {
-            let Some(Stage { name, .. }) = stages.iter().rfind(|it| it.time.contains(&pair[0]))
+            let Some(&Stage { name, .. }) = stages.iter().rfind(|it| it.time.contains(&pair[0]))
             else {
                 continue;
             };
-            match times.iter_mut().find(|it| it.0 == *name) {
+            match times.iter_mut().find(|it| it.0 == name) {
                 Some((_, time)) => *time += pair[1] - pair[0],
                 None => times.push((name, pair[1] - pair[0])),
             }

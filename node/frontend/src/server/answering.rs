@@ -8,6 +8,7 @@ use crate::error::ApiError;
 use crate::journal::Recording;
 use crate::keeper::Keeper;
 use crate::prompt::session::Session;
+use crate::record::SharedRecord;
 use crate::sse;
 use crate::stream::{Ending, Piece, Translator};
 use axum::response::Response;
@@ -36,7 +37,12 @@ impl App {
                 || ask.extensions.text.stop_patterns.is_some()
                 || !ask.parallel_calls,
             budget: prepared.budget,
-            record: crate::SharedRecord::clone(recording),
+            // The attempts of further choices would look like moves.
+            record: if prepared.prompt.id == *id {
+                SharedRecord::clone(recording)
+            } else {
+                SharedRecord::default()
+            },
             ..ask.nvext.want(ask.stream)
         };
         let prompt = prepared.shape.prompt_tokens;

@@ -15,12 +15,14 @@ async fn explain(app: &App, id: String, headers: &HeaderMap) -> Result<Value, Ap
     if let Some(here) = app.journal.explain(&id, tenant.as_ref(), true) {
         return Ok(here);
     }
-    let message = format!(
-        "request `{id}` was not found: use the id from the x-request-id header, and ask within an hour \
-         and 4,096 requests, while the node that received it runs"
-    );
-    let unknown = ApiError { param: Some("id".into()), ..ApiError::new(Kind::NotFound, message) };
-    app.cluster.explain(id, tenant).await.ok_or(unknown)
+    app.cluster.explain(id.clone(), tenant).await.map_err(|silent| {
+        let advice = match silent.first() {
+            Some(node) => format!("{} members did not answer, such as {}; try again when they do", silent.len(), node.short()),
+            None => "use the id from the x-request-id header with a key of its tenant or an admin key, within an hour \
+                     and 4,096 requests of the node that received it".into(),
+        };
+        ApiError { param: Some("id".into()), ..ApiError::new(Kind::NotFound, format!("request `{id}` was not found: {advice}")) }
+    })
 }
 
 pub(super) async fn why(State(app): State<Arc<App>>, id: Id, headers: HeaderMap) -> Response {

@@ -32,7 +32,12 @@ pub(super) fn choose(
     let fitting = || models.iter().filter(|it| it.is_pooling() == pools);
     let names = || fitting().map(|it| it.name.clone()).collect::<Vec<_>>();
     let served = name.map_or_else(
-        || fitting().next().filter(|_| fitting().count() == 1),
+        || {
+            fitting()
+                .next()
+                .filter(|_| fitting().count() == 1)
+                .or(models.first().filter(|_| fitting().count() == 0 && !cluster.awaits(None)))
+        },
         |it| find(&models, it),
     );
     match served {

@@ -168,7 +168,9 @@ async fn answer(
         ..Want::default()
     };
     let options = Options { task: Some(task), ..Options::default() };
-    let answer = app.perform((id, &caller), &served, tokens, options, want).await?;
+    let answer =
+        super::task::perform(app.cluster.as_ref(), (id, &caller), &served, tokens, options, want)
+            .await?;
     let failed =
         |error| ApiError::new(Kind::Failed, format!("the engine's answer is not JSON: {error}"));
     app.prepared(answer.len(), move |_| {

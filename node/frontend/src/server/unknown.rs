@@ -13,7 +13,11 @@ const BASE_URLS: &str = "The base URL is this node's address plus /v1 for OpenAI
                          address alone for Anthropic clients";
 
 /// The first segments of routes that other servers have, and what those are for.
-const NOT_SERVED: [(&[&str], &str); 7] = [
+const NOT_SERVED: [(&[&str], &str); 8] = [
+    (
+        &["admin", "console"],
+        "that here. The console is at /console, and /admin/v1/openapi.json lists the admin routes; with --admin both are on that listener",
+    ),
     (
         &["embedding", "reranking", "score", "classify", "pooling"],
         "this route; for embeddings and reranking use /v1/embeddings and /v1/rerank",

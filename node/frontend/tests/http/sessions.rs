@@ -194,7 +194,7 @@ async fn what_is_not_served_is_named_so_that_the_client_goes_on() {
     let upgrade = Request::get(RESPONSES).header("upgrade", "websocket").body(Body::empty());
     assert_eq!(node.send(upgrade.unwrap()).await.status, 426);
     for (path, what) in
-        [("/v1/embeddings", "embeddings"), ("/api/chat", "Ollama"), ("/infill", "fill-in")]
+        [("/v1/score", "/v1/rerank"), ("/api/chat", "Ollama"), ("/infill", "fill-in")]
     {
         let reply = node.post(path, &json!({})).await;
         assert!(

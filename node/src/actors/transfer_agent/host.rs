@@ -230,9 +230,7 @@ impl transfer::Host for Host {
                     let shows_text =
                         tenant.as_ref().is_some_and(|it| local.context.may_hold(&from, it));
                     let found = journal.explain(&id, tenant.as_ref(), shows_text);
-                    found
-                        .map(|it| Reply::Json(it.to_string()))
-                        .ok_or("it does not know that request".into())
+                    Ok(Reply::Json(found.unwrap_or_default().to_string()))
                 }
                 Call::Usage(theirs, wanted) => {
                     Ok(Reply::Usage(usage.answer(&from, theirs, wanted)))

@@ -9,7 +9,7 @@ let timer;
 
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...children.flat().filter(it => it !== null));
+  element.append(...children.flat(2).filter(it => it !== null));
   return element;
 }
 const html = (tag, attributes = {}, ...children) => fill(document.createElement(tag), attributes, children);
@@ -17,7 +17,7 @@ const svg = (tag, attributes = {}, ...children) => fill(document.createElementNS
 const span = (style, text) => html("span", { class: style }, text);
 
 const sum = numbers => numbers.reduce((all, it) => all + it, 0);
-const count = it => new Intl.NumberFormat("en", { notation: it < 1e4 ? "standard" : "compact", maximumFractionDigits: it < 1 ? 2 : 1 }).format(it);
+const count = it => new Intl.NumberFormat("en", { notation: it < 1e4 ? "standard" : "compact", maximumFractionDigits: it < 1 ? 2 : it < 100 || it >= 1e4 ? 1 : 0 }).format(it);
 const plural = (number, word) => `${count(number)} ${word}${number === 1 ? "" : "s"}`;
 const time = ms => ms === null ? "–" : ms < 10 ? `${ms.toFixed(1)} ms` : ms < 1e3 ? `${Math.round(ms)} ms` : `${(ms / 1e3).toFixed(1)} s`;
 const ago = seconds => seconds < 100 ? `${Math.round(seconds)} s` : seconds < 6e3 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
@@ -53,7 +53,7 @@ function legend(parts) {
 function plot(all, title, value, note, lines, show, top) {
   const most = top ?? (Math.max(...lines.flatMap(([field]) => all.history.map(it => it[field] ?? 0))) || 1);
   const draw = ([field, style], nth) => {
-    const points = all.history.flatMap((it, at) => it[field] === null ? [] : [[at, 100 - 100 * it[field] / most]]);
+    const points = all.history.flatMap((it, at) => it[field] === null ? [] : [[at * 59 / (all.history.length - 1), 100 - 100 * it[field] / most]]);
     if (!points.length || nth > 0 && points.every(it => it[1] === 100)) return [];
     const line = `M${points.join("L")}h0`;
     const area = svg("path", { class: `area ${style}`, d: `${line}V100H${points[0][0]}Z` });
@@ -61,12 +61,14 @@ function plot(all, title, value, note, lines, show, top) {
   };
   const picture = svg("svg", { viewBox: "0 0 59 100", preserveAspectRatio: "none", role: "img", "aria-label": title },
     svg("path", { class: "axis", d: "M0,0H59M0,100H59" }), lines.flatMap(draw));
-  const ends = html("div", { class: "ends" }, span("", `${all.step_s} min ago`), span("", `top ${show(most)}`));
-  return html("div", { class: "card" }, html("h2", {}, title), html("b", {}, value), span("dim", note), picture, ends);
+  const ends = html("div", { class: "ends" }, span("", `${ago(all.history.length * all.step_s)} ago`), span("", `top ${show(most)}`));
+  return html("div", { class: "card" }, html("div", {}, html("h2", {}, title), html("b", {}, value), span("dim", note)), picture, ends);
 }
 
 function plots(all) {
   const { total, history } = all;
+  // A young cluster's plots begin with its first request.
+  if (!$("minutes").value) history.splice(0, Math.min(48, history.findIndex(it => it.requests_s) - 1));
   const last = history.at(-1);
   return [
     plot(all, "Requests per second", count(last.requests_s), `${count(total.requests)} in all, ${plural(total.errors, "error")}`, [["requests_s", "c1"], ["errors_s", "bad"]], count),
@@ -92,9 +94,9 @@ function nodes(all) {
 /** Nodes on a ring, each site on an arc, and an arrow for each flow of blocks. */
 function map(all) {
   const sites = [...new Set(all.nodes.map(it => it.site))];
-  const gap = sites.length > 1 ? Math.max(1, all.nodes.length / 24) : 0;
+  const isFew = all.nodes.length <= 10;
+  const gap = sites.length > 1 && !isFew ? Math.max(1, all.nodes.length / 24) : 0;
   const steps = all.nodes.length + gap * sites.length;
-  const isFew = all.nodes.length <= 16;
   const radius = all.nodes.length > 1 ? (isFew ? 112 : 128) : 0;
   const at = (step, far = radius) => [Math.sin, it => -Math.cos(it)].map(it => far * it(2 * Math.PI * step / steps));
   const places = new Map([["bucket", [0, radius ? 0 : 90]]]);
@@ -107,13 +109,14 @@ function map(all) {
       places.set(node.id, [cx, cy]);
       const about = svg("title", {}, `${node.id.slice(0, 8)} in ${site}: ${node.state}; ${node.blocks.dram} blocks in DRAM, ${node.blocks.nvme} on NVMe`);
       over.push(svg("circle", { cx, cy, r: isFew ? 12 : Math.max(2, Math.min(6, 380 / steps)), class: node.state }, about));
-      if (isFew) over.push(svg("text", { x: cx * 1.22, y: radius ? cy * 1.22 + (Math.abs(cy) < 70 ? 20 : 0) : 26 }, node.id.slice(0, 8)));
+      const label = (text, line) => svg("text", { x: cx * 1.15, y: cy + (cy < -1 ? -37 : 24) + 13 * line }, text.slice(0, 12));
+      if (isFew) over.push([node.id.slice(0, 8), site].map(label));
       step += 1;
     }
     if (gap) {
       under.push(svg("path", { class: "site", d: `M${at(from)}A${radius},${radius} 0 ${+(step - 1 - from > steps / 2)} 1 ${at(step - 0.999)}` }));
-      const [x, y] = at((from + step - 1) / 2, radius + (isFew ? -34 : 28));
-      over.push(svg("text", { x: x * (isFew ? 1 : 1.1), y }, site.slice(0, 12)));
+      const [x, y] = at((from + step - 1) / 2, radius + 26);
+      over.push(svg("text", { x: x * 1.1, y }, site.slice(0, 12)));
     }
     step += gap;
   }
@@ -121,7 +124,8 @@ function map(all) {
   const arrow = move => {
     const [a, b] = [places.get(move.from), places.get(move.to)];
     // Bent to its right, so that the flow back has a way of its own.
-    const bend = [(a[0] + b[0]) / 4 - (b[1] - a[1]) / 8, (a[1] + b[1]) / 4 + (b[0] - a[0]) / 8];
+    const inward = isFew ? 2 : 4;
+    const bend = [(a[0] + b[0]) / inward - (b[1] - a[1]) / 8, (a[1] + b[1]) / inward + (b[0] - a[0]) / 8];
     const before = end => end.map((it, axis) => it + (bend[axis] - it) * (isFew ? 22 : 14) / Math.hypot(bend[0] - end[0], bend[1] - end[1]));
     const width = 0.6 + (isFew ? 3.4 : 1.6) * Math.sqrt(move.bytes / moves[0].bytes);
     const about = svg("title", {}, `${move.from.slice(0, 8)} → ${move.to.slice(0, 8)}: ${bytes(move.bytes)}`);
@@ -154,10 +158,10 @@ function classes(all) {
 
 function requests(all) {
   const row = it => [
-    ago(it.age_s), span(it.outcome, it.outcome), time(it.ttft_ms), count(sum(Object.values(it.prompt_tokens))), bar(SOURCES.map(name => [name, it.prompt_tokens[name]])),
-    it.miss ?? "–", count(it.output_tokens), time(it.duration_ms), short(it.serving_node), it.tenant, it.session ?? "–", it.model, html("code", {}, it.id),
+    short(it.id), ago(it.age_s), span(it.outcome, it.outcome), time(it.ttft_ms), count(sum(Object.values(it.prompt_tokens))), bar(SOURCES.map(name => [name, it.prompt_tokens[name]])),
+    it.miss ?? "–", count(it.output_tokens), time(it.duration_ms), short(it.serving_node), it.tenant, it.session ?? "–", it.model,
   ];
-  const heads = ["#Ago", "Outcome", "#TTFT", "#Prompt", "Prefix from", "Why computed", "#Output", "#Took", "Node", "Tenant", "Session", "Model", "Id for why-miss"];
+  const heads = ["Request", "#Ago", "Outcome", "#TTFT", "#Prompt", "Prefix from", "Why computed", "#Output", "#Took", "Node", "Tenant", "Session", "Model"];
   return table(heads, all.requests.map(row), "No requests yet.");
 }
 

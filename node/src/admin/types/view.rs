@@ -96,7 +96,7 @@ responses! {
         slots: u64,
         pinned: u64,
         classes: BTreeMap<String, u64>,
-        /// The largest ones. Of a tier with over 4,096 slots they are estimated from that many.
+        /// The largest ones. Of a tier with over 16,384 slots they are estimated from that many.
         tenants: BTreeMap<String, u64>,
         /// Since the nodes started, by reason.
         evictions: BTreeMap<String, u64>,

@@ -45,6 +45,10 @@ fn time(ms: Option<f64>) -> String {
     }
 }
 
+fn age(seconds: f64) -> String {
+    if seconds < 100.0 { format!("{seconds:.0} s") } else { format!("{:.0} min", seconds / 60.0) }
+}
+
 fn percent(share: Option<f64>) -> String {
     share.map_or("-".into(), |it| format!("{:.0}%", it * 100.0))
 }
@@ -78,10 +82,10 @@ fn plots(all: &Snapshot, width: usize) -> Vec<String> {
         };
         let bars: String = values
             .iter()
-            .skip(values.len().saturating_sub(width.saturating_sub(21)))
+            .skip(values.len().saturating_sub(width.saturating_sub(25)))
             .map(bar)
             .collect();
-        format!("{title:<10} {:>8}  {bars}", show(values.iter().rev().find_map(|it| *it)))
+        format!("{title:<10} last {:>7}  {bars}", show(values.iter().rev().find_map(|it| *it)))
     };
     vec![
         plot("requests/s", |it| Some(it.requests_s), |it| format!("{:.1}", it.unwrap_or_default())),
@@ -170,8 +174,9 @@ fn requests(all: &Snapshot) -> Vec<String> {
     };
     let row = |it: &RequestRow| {
         vec![
+            short(&it.id),
             name(&it.outcome),
-            time(Some(it.age_s.round() * 1e3)).replace("0 ms", "now"),
+            age(it.age_s),
             time(it.ttft_ms),
             it.prompt_tokens.total().to_string(),
             percent(it.prompt_tokens.cached_share()),
@@ -180,13 +185,12 @@ fn requests(all: &Snapshot) -> Vec<String> {
             short(it.serving_node.as_deref().unwrap_or("-")),
             name(&it.tenant),
             name(it.session.as_deref().unwrap_or_default()),
-            cut(&it.id, 32),
         ]
     };
     table(
-        "REQUEST AGE TTFT PROMPT CACHED FROM COMPUTED NODE TENANT SESSION ID",
+        "REQUEST OUTCOME AGE TTFT PROMPT CACHED FROM COMPUTED NODE TENANT SESSION",
         all.requests.iter().map(row),
-        1..5,
+        2..6,
     )
 }
 
@@ -219,9 +223,11 @@ pub(super) fn lines(all: &Snapshot, width: usize, height: Option<usize>) -> Vec<
         percent(total.prompt_tokens.cached_share()),
     )];
     head.extend(plots(all, width));
-    let events = all.events.iter().take(5).map(|it| {
-        vec![time(Some(it.age_s.max(1.0).round() * 1e3)), short(&it.node), cut(&it.text, 200)]
-    });
+    let events = all
+        .events
+        .iter()
+        .take(5)
+        .map(|it| vec![age(it.age_s), short(&it.node), cut(&it.text, 200)]);
     let mut parts = vec![
         head,
         notes(all),

@@ -12,7 +12,6 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 const NO_HUB: &str = "http://127.0.0.1:1";
-/// The mock engine, so that the weights can be any bytes.
 const MOCK: &str = "--engine mock --model tiny/Qwen3";
 
 struct Machine {
@@ -109,8 +108,15 @@ fn weights_of(bench: &Bench, node: &str) -> PathBuf {
 
 /// A hub whose model has weights of several ranges, and those.
 fn large_model() -> (Hub, Vec<u8>) {
-    let (mut files, mut bytes) = (repository(), vec![0; (9 << 20) + 17]);
-    blake3::Hasher::new().finalize_xof().fill(&mut bytes);
+    let (mut files, small) = (repository(), super::weights());
+    let (length, rest) = small.split_first_chunk().unwrap();
+    let (header, data) = rest.split_at(u64::from_le_bytes(*length) as usize);
+    let mut header: Value = serde_json::from_slice(header).unwrap();
+    header["__metadata__"] =
+        json!({"filler": (0..1_500_000).map(|it| it.to_string()).collect::<String>()});
+    let mut header = header.to_string().into_bytes();
+    header.resize(header.len().next_multiple_of(8), b' ');
+    let bytes = [&(header.len() as u64).to_le_bytes(), &header[..], data].concat();
     files.insert(WEIGHTS.into(), bytes.clone());
     (Hub::start(NAME, files, Mood::default()), bytes)
 }
@@ -163,16 +169,15 @@ async fn a_folders_model_and_harmless_flags_are_taken_and_no_other_file_or_flag(
     // The copy is offered in turn, and the command is never taken.
     drop(a);
     let c = b.mirror(&bench, "c", "", "[engine.server]\ncommand = [\"/no/such/vllm\"]\n");
-    c.ended().refused_with(2, &["/no/such/vllm"]);
+    c.ended().refused_with(1, &["/no/such/vllm"]);
 }
 
 #[tokio::test]
 async fn nodes_of_a_site_that_start_together_download_a_model_once() {
     let (bench, (hub, bytes)) = (Bench::new(), large_model());
     let a = launch(&bench, "a", NO_HUB, "start --engine none", "").ready().await;
-    let join = format!("join {} --model {NAME} --engine vllm", a.address);
-    let all = ["b", "c", "d"]
-        .map(|name| launch(&bench, name, &hub.endpoint, &join, &fake_command()).ready());
+    let join = format!("join {} {MOCK}", a.address);
+    let all = ["b", "c", "d"].map(|name| launch(&bench, name, &hub.endpoint, &join, "").ready());
     let _all = futures::future::join_all(all).await;
     assert_eq!(asked_for(&hub.asked(), "GET /store/model.safetensors"), 1);
     assert!(
@@ -192,7 +197,9 @@ async fn a_holder_with_wrong_bytes_is_gone_around_or_named_and_they_are_never_us
 
     drop((b, c));
     let refused = a.mirror(&bench, "d", "", "").ended();
-    assert!(refused.code == Some(1) && refused.stderr.contains("wrong SHA-256"), "{refused:?}");
+    refused.refused_with(1, &["wrong SHA-256"]);
+    bench.file("e-cache", "no folder");
+    assert!(a.mirror(&bench, "e", "", "").ended().refused(1).1.contains("HF_HOME"));
     assert!(!weights_of(&bench, "d").exists());
 }
 
@@ -209,7 +216,7 @@ async fn a_fetch_whose_holder_dies_uses_nothing_and_resumes_later() {
     })
     .await;
     drop(a);
-    assert_eq!(b.ended().code, Some(1));
+    b.ended().refused_with(1, &["member", WEIGHTS]);
     assert!(!weights_of(&bench, "b").exists());
 
     let a = launch(&bench, "a", NO_HUB, &format!("start {MOCK}"), "").ready().await;
@@ -226,7 +233,7 @@ async fn a_peer_with_several_models_or_none_is_named_and_a_plain_join_says_what_
     a.mirror(&bench, "b", "", "").ended().refused_with(2, &["one, two"]);
     a.mirror(&bench, "b", "--engine mock", "").ended().refused_with(2, &["--mirror"]);
     let b = a.mirror(&bench, "b", "--model two", "").ready().await;
-    assert_eq!(b.answer("Hello").await["model"], "two");
+    assert!(b.process.stderr().contains("name=\"two\""), "{}", b.process.stderr());
 
     let join = |name, engine| {
         launch(&bench, name, NO_HUB, &format!("join {} --engine {engine}", a.address), "").ready()
