@@ -9,9 +9,11 @@ use rocksdb::{
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-const WRITE_BUFFER: usize = 16 << 20;
+/// Write buffer and block cache. Both are small, because a record is tiny beside its block, and the page cache
+/// holds the files.
+const WRITE_BUFFER: usize = 4 << 20;
+const CACHE: usize = 4 << 20;
 const WAL_MAX: u64 = 64 << 20;
-const CACHE: usize = 32 << 20;
 /// Commits between two looks at the size.
 const LOOK_EVERY: u64 = 256;
 
