@@ -4,7 +4,10 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 pub(crate) fn hex(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
-    bytes.iter().try_for_each(|b| write!(f, "{b:02x}"))
+    // In words, because formatting each byte takes 2 % of a short request's CPU time.
+    let (words, rest) = bytes.as_chunks();
+    words.iter().try_for_each(|word| write!(f, "{:016x}", u64::from_be_bytes(*word)))?;
+    rest.iter().try_for_each(|b| write!(f, "{b:02x}"))
 }
 
 /// Parses exactly `N` bytes of hexadecimal.
@@ -32,7 +35,7 @@ pub struct NodeId(pub [u8; 32]);
 impl NodeId {
     /// The first eight hexadecimal digits, for people; never used to tell nodes apart.
     pub fn short(&self) -> String {
-        self.to_string().chars().take(8).collect()
+        format!("{:08x}", self.number() >> 16)
     }
 
     /// Its first twelve digits as a number, which clients of Dynamo know as a worker's id.

@@ -18,29 +18,32 @@ fn fading(age: Span) -> f64 {
     (-age.as_ms() / MEAN_OVER.as_ms()).exp()
 }
 
-/// An answer that was placed from here.
-#[derive(Clone, Copy, Debug)]
-struct Answer {
-    tokens: u32,
-    ended: Option<Time>,
+/// The answers that were placed on one engine from here.
+#[derive(Default)]
+struct Placed {
+    /// Their tokens, by id.
+    running: BTreeMap<u64, u32>,
+    ended: Vec<Time>,
 }
 
-/// All of them, until no heartbeat can contain them any more.
+impl Placed {
+    fn count(&self) -> usize {
+        self.running.len() + self.ended.len()
+    }
+}
+
+/// Those of all engines, until no heartbeat can contain them any more.
 #[derive(Default)]
 pub(crate) struct Answers {
-    by_target: BTreeMap<Target, BTreeMap<u64, Answer>>,
+    by_target: BTreeMap<Target, Placed>,
     /// The conversations that were moved to each engine less those moved away, as of some time.
     moves: BTreeMap<Target, (Batch, Time)>,
 }
 
 impl Answers {
-    fn on(&self, target: Target) -> impl Iterator<Item = &Answer> {
-        self.by_target.get(&target).into_iter().flat_map(BTreeMap::values)
-    }
-
     pub(crate) fn running(&self, target: Target) -> Batch {
-        let running = self.on(target).filter(|it| it.ended.is_none());
-        running.fold(Batch::default(), |sum, it| sum + Batch::one(it.tokens))
+        let running = self.by_target.get(&target).into_iter().flat_map(|it| it.running.values());
+        running.fold(Batch::default(), |sum, tokens| sum + Batch::one(*tokens))
     }
 
     /// What an engine's mean load does not show yet of the moves. Without this, conversations that return together
@@ -67,9 +70,9 @@ impl Answers {
         self.moves.retain(|_, (_, then)| now < *then + MEAN_OVER * 5);
         self.by_target.retain(|target, answers| {
             if target.node == *node {
-                answers.retain(|_, it| it.ended.is_none_or(|ended| now < ended + REPORT_AGE));
+                answers.ended.retain(|ended| now < *ended + REPORT_AGE);
             }
-            !answers.is_empty()
+            answers.count() > 0
         });
     }
 }
@@ -93,7 +96,8 @@ impl Observed {
         let all = running.resized(running.answers + f64::from(report.load.waiting));
         let kept = fading(now.since(self.heard));
         self.mean = self.mean * kept + all * (1.0 - kept);
-        self.others = all.resized(all.answers - own.on(target).count() as f64);
+        let own = own.by_target.get(&target).map_or(0, Placed::count);
+        self.others = all.resized(all.answers - own as f64);
         self.heard = now;
     }
 }
@@ -113,8 +117,7 @@ impl Answering {
         if let Some(home) = turn.home.filter(|home| *home != target) {
             loads.answers_mut().note_move(home, target, turn.tokens, now);
         }
-        let answer = Answer { tokens: turn.tokens, ended: None };
-        loads.answers_mut().by_target.entry(target).or_default().insert(id, answer);
+        loads.answers_mut().by_target.entry(target).or_default().running.insert(id, turn.tokens);
         Self { loads: loads.clone(), target, id, turn, ended: None }
     }
 
@@ -129,7 +132,6 @@ impl Drop for Answering {
     fn drop(&mut self) {
         let mut all = self.loads.answers_mut();
         let Some(answers) = all.by_target.get_mut(&self.target) else { return };
-        let answer = answers.remove(&self.id).filter(|_| self.ended.is_some());
-        answers.extend(answer.map(|it| (self.id, Answer { ended: self.ended, ..it })));
+        answers.ended.extend(answers.running.remove(&self.id).and(self.ended));
     }
 }

@@ -62,9 +62,10 @@ fn lives_are_ordered_by_their_counter_first() {
 
 #[test]
 fn short_forms_are_for_people() {
-    let node = NodeId([0xab; 32]);
-    assert_eq!(node.short(), "abababab");
-    assert_eq!(format!("{node:?}"), "node:abababab");
+    let node = NodeId(std::array::from_fn(|at| at as u8));
+    assert_eq!(node.short(), "00010203");
+    assert_eq!(node.to_string(), (0..32).map(|it| format!("{it:02x}")).collect::<String>());
+    assert_eq!(format!("{node:?}"), "node:00010203");
     let request = RequestId(0x0123_4567 << 96);
     assert_eq!(request.to_string(), "01234567000000000000000000000000");
     assert_eq!(format!("{request:?}"), "req:01234567");
