@@ -31,9 +31,9 @@ def status(connection, key, path="/v1/models", body=None):
 
 
 @contextmanager
-def cluster(count, config=""):
+def cluster(count, config="", sites=("default",)):
     """Yields the HTTP ports and the process ids."""
-    with mocks.cluster(sys.argv[1], count, config) as nodes:
+    with mocks.cluster(sys.argv[1], count, config, sites=sites) as nodes:
         yield [it.port for it in nodes], [it.pid for it in nodes]
 
 
@@ -50,7 +50,7 @@ def confirmed_ms(port, path, body):
 
 
 def revocations(count):
-    with cluster(count, mocks.RARE_HEARTBEATS) as (ports, _):
+    with cluster(count, mocks.RARE_HEARTBEATS, mocks.SITES) as (ports, _):
         keys, removals = [], []
         for port in ports[:3]:
             key = add_key(port, "a")

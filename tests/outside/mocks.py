@@ -9,8 +9,9 @@ from pathlib import Path
 
 from servers import ask, free_port, running
 
-# So many nodes on one machine would use its cores for heartbeats.
+# So many nodes on one machine would use its cores for heartbeats, and in one site for their connections.
 RARE_HEARTBEATS = "[gossip]\nheartbeat_ms = 10000\nsuspect_ms = 40000\ndead_ms = 80000\n"
+SITES = ("paris", "lisbon", "shop", "lab")
 
 
 @dataclass
@@ -24,12 +25,8 @@ class Node:
         return sum(it["state"] == "alive" and it["engines"] != [] for it in ask(self.port, "/admin/v1/status")["nodes"])
 
     def cpu_s(self):
-        """Of all its threads that still run."""
-        total = 0
-        for thread in Path(f"/proc/{self.pid}/task").iterdir():
-            with suppress(OSError):
-                total += int((thread / "schedstat").read_text().split()[0])
-        return total / 1e9
+        # The clock that clock_getcpuclockid returns on Linux.
+        return time.clock_gettime(~self.pid << 3 | 2)
 
 
 def until(what, probe, within_s=120):

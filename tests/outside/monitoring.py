@@ -195,7 +195,7 @@ class Browser:
 
 
 def console(count, folder, stack):
-    sites = ["paris", "lisbon", "shop", "lab"][: max(1, min(count - 1, 4))]
+    sites = mocks.SITES[: max(1, min(count - 1, 4))]
     nodes = stack.enter_context(mocks.cluster(BINARY, count, CONFIG + mocks.RARE_HEARTBEATS * (count > 8), 64, sites))
     browser = Browser(folder, stack)
     browser.call("/url", url=f"http://127.0.0.1:{nodes[0].port}/console")

@@ -17,7 +17,7 @@ from servers import ask, free_port
 QUICK = "mock = { speedup = 1000.0, answer_tokens = 0, block_kib = 1 }\n"
 BODY = json.dumps({"messages": [{"role": "user", "content": "Hello"}], "max_tokens": 4})
 REQUEST = f"POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-length: {len(BODY)}\r\n\r\n{BODY}".encode()
-CONNECTIONS, EACH, ROUNDS = 32, 100, 15
+CONNECTIONS, EACH, ROUNDS = 32, 100, 25
 
 
 class Collector(BaseHTTPRequestHandler):
@@ -64,7 +64,7 @@ def short_requests():
 
 
 def console(count=64):
-    with mocks.cluster(sys.argv[1], count, QUICK + mocks.RARE_HEARTBEATS) as nodes:
+    with mocks.cluster(sys.argv[1], count, QUICK + mocks.RARE_HEARTBEATS, sites=mocks.SITES) as nodes:
 
         def share(is_open):
             began, before = time.monotonic(), nodes[0].cpu_s()
@@ -78,7 +78,7 @@ def console(count=64):
         while time.monotonic() - began < 300:
             for node in nodes:
                 ask(node.port, "/v1/chat/completions", json.loads(BODY))
-            time.sleep(3)
+            time.sleep(5 - (time.monotonic() - began) % 5)
         first = ask(nodes[0].port, "/admin/v1/snapshot?minutes=5")
         assert not first["pending"], first["pending"]
         watched, alone = share(True), share(False)
