@@ -180,6 +180,14 @@ impl<'a> History<'a> {
                 let time = item["current_time"].as_str();
                 time.map(|time| format!("The current time is {time}.")).unwrap_or_default()
             }
+            // Codex's message between agents. Its "encrypted" part is the argument that the model wrote.
+            "agent_message" => {
+                let parts = item["content"].as_array().into_iter().flatten();
+                let texts =
+                    parts.filter_map(|it| it["text"].as_str().or(it["encrypted_content"].as_str()));
+                self.say("user", texts.collect());
+                return Ok(());
+            }
             "compaction_trigger" => return Ok(()),
             _ if is_summary => {
                 self.summary(&item, was_asked, at);
