@@ -7,7 +7,6 @@ use frontend::{Ended, Record};
 use protocol::id::NodeId;
 use protocol::trace::TraceParent;
 use serde::Serialize;
-use std::io::Write;
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -66,16 +65,24 @@ impl Batch {
         self.attribute(key, [r#""intValue":"#, ""], Some(value));
     }
 
+    fn hex(&mut self, before: &str, bytes: &[u8]) {
+        self.0.extend(before.as_bytes());
+        let digit = |value: u8| b"0123456789abcdef"[usize::from(value)];
+        self.0.extend(bytes.iter().flat_map(|it| [digit(it >> 4), digit(it & 15)]));
+    }
+
     /// Begins a span, up to its attributes.
     fn open(&mut self, own: TraceParent, parent: Option<u64>, name: &str, time: Range<Duration>) {
-        let (TraceParent { trace, span, .. }, [start, end]) =
-            (own, [time.start, time.end].map(|it| it.as_nanos() as u64));
-        let _ = write!(
-            self.0,
-            r#"{{"traceId":"{trace:032x}","spanId":"{span:016x}","startTimeUnixNano":"{start}","endTimeUnixNano":"{end}","#
-        );
-        parent.inspect(|it| drop(write!(self.0, r#""parentSpanId":"{it:016x}","#)));
-        self.0.extend(br#""name":"#);
+        self.hex(r#"{"traceId":""#, &own.trace.to_be_bytes());
+        self.hex(r#"","spanId":""#, &own.span.to_be_bytes());
+        parent.inspect(|it| self.hex(r#"","parentSpanId":""#, &it.to_be_bytes()));
+        for (key, at) in
+            [(r#"","startTimeUnixNano":""#, time.start), (r#"","endTimeUnixNano":""#, time.end)]
+        {
+            self.0.extend(key.as_bytes());
+            let _ = serde_json::to_writer(&mut self.0, &(at.as_nanos() as u64));
+        }
+        self.0.extend(br#"","name":"#);
         let _ = serde_json::to_writer(&mut self.0, name);
         self.0.extend(br#","attributes":["#);
     }
