@@ -63,6 +63,8 @@ fn options() -> Options {
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
     options.set_max_manifest_file_size(4 << 20);
+    // The default reserves 4 MiB of the disk for a file that usually has a few KiB.
+    options.set_manifest_preallocation_size(64 << 10);
     options
 }
 
