@@ -207,6 +207,17 @@ async fn tools_in_namespaces_and_tools_that_take_text() {
 }
 
 #[tokio::test]
+async fn a_message_between_agents_is_a_user_message() {
+    let content = json!([
+        {"type": "input_text", "text": "Task: "},
+        {"type": "encrypted_content", "encrypted_content": "count the files"},
+    ]);
+    let task = json!({"input": [{"type": "agent_message", "content": content}]});
+    let plain = json!({"messages": [{"role": "user", "content": "Task: count the files"}]});
+    assert_eq!(tokens(RESPONSES, &task).await, tokens(CHAT, &plain).await);
+}
+
+#[tokio::test]
 async fn an_answer_cut_by_its_limit_is_incomplete() {
     for stream in [false, true] {
         let ask = json!({"input": "hi", "stream": stream, "max_output_tokens": 3});
