@@ -45,7 +45,8 @@ impl Sums {
 #[derive(Default)]
 struct Slot {
     number: u64,
-    classes: BTreeMap<String, Sums>,
+    /// Boxed, because a node of the map has room for eleven values and most slots have one.
+    classes: BTreeMap<String, Box<Sums>>,
     /// Bytes by their source.
     fetched: BTreeMap<NodeId, u64>,
 }
@@ -96,7 +97,7 @@ impl History {
         let classes = &mut self.slot(now).classes;
         match classes.get_mut(&record.class) {
             Some(all) => all.add(&sums),
-            None => drop(classes.insert(record.class.clone(), sums)),
+            None => drop(classes.insert(record.class.clone(), Box::new(sums))),
         }
     }
 
