@@ -21,6 +21,16 @@ pub use huge::prefer_huge_pages;
 pub use mapped::MappedFile;
 pub use pool::{PAGE, Pool, PoolError, SlotReader, SlotWriter};
 
+/// Gives glibc's heap, which RocksDB uses, one arena, and maps large blocks on their own so that freeing returns them.
+/// Otherwise each of up to eight arenas per core keeps the write buffers that it once held. Call it before threads start.
+pub fn limit_c_heap() {
+    #[cfg(target_env = "gnu")]
+    for (option, value) in [(libc::M_ARENA_MAX, 1), (libc::M_MMAP_THRESHOLD, 128 << 10)] {
+        // SAFETY: Both options only change where later allocations are placed.
+        unsafe { libc::mallopt(option, value) };
+    }
+}
+
 /// Returns mimalloc's free memory to the system. By itself it keeps what a finished thread has freed: for a
 /// tokenizer that was read there, half as much again as a small node uses.
 #[cfg(feature = "libmimalloc-sys")]

@@ -51,6 +51,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const THREAD_IDLE_MAX: std::time::Duration = std::time::Duration::from_millis(250);
 
 fn main() {
+    kernels::limit_c_heap();
     let cli = match Cli::read() {
         Ok(cli) => cli,
         Err(error) => match cli::args::fault(&error) {
