@@ -121,7 +121,10 @@ impl Disk {
     /// tells of them is not used either: it may be on its way out.
     fn keep_crossed(&mut self) {
         for crossed in self.crossed.values() {
-            self.tier.take_at(crossed.on_disk);
+            // Each needs a lease of its own, and two reads can be of one slot.
+            if self.tier.take_at(crossed.on_disk).is_none() {
+                self.tier.lease(crossed.on_disk);
+            }
         }
     }
 
