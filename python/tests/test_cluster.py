@@ -118,7 +118,13 @@ class Case(unittest.IsolatedAsyncioTestCase):
 class Routing(Case):
     async def test_an_answer_comes_from_the_chosen_worker_which_then_is_the_best_for_its_prompt(self):
         cluster, *nodes = await self.pair()
+
+        async def is_idle():
+            return not any(it.load.prefill_tokens for it in await cluster.potential_loads([1]))
+
         for seed, node in enumerate(nodes):
+            # An engine whose last report shows a prefill could have this prompt computed by the other.
+            await eventually(is_idle)
             tokens = prompt(seed, 8_000)
             loads = {it.node: it for it in await cluster.potential_loads(tokens)}
             self.assertEqual([it.estimate.computed_tokens for it in loads.values()], [8_000] * 2)
