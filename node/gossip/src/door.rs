@@ -102,7 +102,7 @@ pub enum In {
 /// What the machine wants done.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Out {
-    /// Send on the direct stream, in order. May be dropped when the peer is slow: it will ask.
+    /// Send on the direct stream. May be dropped or, rarely, overtaken: the peer will ask.
     Direct {
         /// The peer.
         to: NodeId,

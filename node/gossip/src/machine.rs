@@ -313,7 +313,8 @@ impl Gossip {
             In::Dialled(node) => self.connected(now, node, true, out),
             In::Disconnected(node) => self.disconnected(now, node, out),
             In::Direct { from, frame } => self.direct(now, from, frame, out),
-            In::Published { frame: Published::Heartbeat(beat), .. } => {
+            In::Published { from, frame: Published::Heartbeat(beat) } => {
+                self.ask_for_cert(now, &beat.node, from, out);
                 self.heartbeat(now, beat, out);
             }
             In::Published { frame: Published::Admitted(cert), .. } => {

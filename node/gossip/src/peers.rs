@@ -55,6 +55,10 @@ impl Line {
         self.dial_at = self.dial_at.min(now + DIAL_FIRST);
         self.dials = 0;
     }
+
+    fn may_repeat_hello(&self, now: Time) -> bool {
+        self.up && self.said_hello.is_none_or(|at| now.since(at) >= HELLO_AGAIN)
+    }
 }
 
 impl Gossip {
@@ -248,14 +252,27 @@ impl Gossip {
     /// Says hello again where no answer came (either word may have been dropped by a full queue), or
     /// where it came from another life than the one that counts.
     pub(crate) fn repeat_hellos(&mut self, now: Time, out: &mut Vec<Out>) {
-        let unanswered = |member: &Member| {
-            let said = member.line.said_hello.is_some_and(|at| now.since(at) < HELLO_AGAIN);
-            member.line.up && !member.is_ready() && !said
-        };
+        let unanswered = |member: &Member| !member.is_ready() && member.line.may_repeat_hello(now);
         let due = self.members.iter().filter(|(_, member)| unanswered(member));
         let due: Vec<NodeId> = due.map(|(node, _)| *node).collect();
         for node in due {
             self.say_hello(now, node, out);
+        }
+    }
+
+    /// Says hello again to a peer that passes on the heartbeat of an unknown node, because the answer
+    /// brings all certificates. That node's was lost, or came before the tables listed it.
+    pub(crate) fn ask_for_cert(
+        &mut self,
+        now: Time,
+        node: &NodeId,
+        peer: NodeId,
+        out: &mut Vec<Out>,
+    ) {
+        let is_missing =
+            *node != self.node && self.member(node).is_none() && self.config.trust.allows(node);
+        if is_missing && self.members.get(&peer).is_some_and(|it| it.line.may_repeat_hello(now)) {
+            self.say_hello(now, peer, out);
         }
     }
 

@@ -1,9 +1,9 @@
-//! libp2p at the network: encrypted, authenticated, ordered direct streams between members, and the
+//! libp2p at the network: encrypted, authenticated direct streams between members, and the
 //! site's lossy topic. It decides nothing: the gossip machine says what to send and whom to admit.
 //!
 //! Transport: TCP or a pipe under the swarm key (pnet), Noise, Yamux; behind it a list of allowed PeerIds.
-//! Direct frames go as exchanges, one in flight per peer, so that they arrive in
-//! order and a slow peer holds back its own queue only.
+//! Direct frames go as exchanges, one in flight per peer, so that a slow peer holds back its own queue only.
+//! They arrive in order, except that the receiver may read a second connection first.
 
 use common::CliError;
 use futures::StreamExt;

@@ -9,6 +9,7 @@ mod faults;
 mod frames;
 mod hostile;
 mod index;
+mod joins;
 mod levels;
 mod liveness;
 mod lives;

@@ -80,8 +80,8 @@ pub(crate) struct World {
     pub(crate) blocked: BTreeSet<(usize, usize)>,
     /// (from, to): what goes this way is lost, and nobody notices.
     pub(crate) one_way: BTreeSet<(usize, usize)>,
-    /// Who hears whose messages on the topic; emptied when paths change.
-    pub(crate) reach: BTreeMap<usize, BTreeSet<usize>>,
+    /// Who hears whose messages on the topic, and from which neighbour; emptied when paths change.
+    pub(crate) reach: BTreeMap<usize, BTreeMap<usize, usize>>,
     numbers: BTreeMap<NodeId, Vec<usize>>,
     pub(crate) rng: ChaCha8Rng,
     digest: ContentDigest,
@@ -336,7 +336,9 @@ impl World {
         let deaf = self.one_way.contains(&(a, b)) || self.one_way.contains(&(b, a));
         let fine = self.nodes[a].up && !self.blocked.contains(&pair(a, b)) && !deaf;
         let fine = fine && (b < self.public || !self.is_far(a, b));
-        if fine && !self.streams.contains_key(&pair(a, b)) {
+        // The network refuses strangers.
+        let knows = |a: usize, b: usize| self.nodes[a].states.contains_key(&self.nodes[b].id);
+        if fine && knows(a, b) && knows(b, a) && !self.streams.contains_key(&pair(a, b)) {
             self.serial += 1;
             self.streams.insert(pair(a, b), self.serial);
             self.reach.clear();
@@ -471,22 +473,22 @@ impl World {
             let reached = self.reached(n);
             self.reach.insert(n, reached);
         }
-        for to in self.reach[&n].clone() {
+        for (to, from) in self.reach[&n].clone() {
             let loss = self.topic_loss;
             if to == n || self.percent(loss) {
                 continue;
             }
             for _ in 0..=u64::from(self.percent(3)) {
                 let delay = Span(500_000 + self.rng.next_u64() % 60_000_000);
-                let what = What::Published { from: n, bytes: bytes.to_vec() };
+                let what = What::Published { from, bytes: bytes.to_vec() };
                 self.push(self.now + delay, to, what);
             }
         }
     }
 
     /// Over streams, from neighbour to neighbour.
-    fn reached(&self, from: usize) -> BTreeSet<usize> {
-        let mut reached = BTreeSet::from([from]);
+    fn reached(&self, from: usize) -> BTreeMap<usize, usize> {
+        let mut reached = BTreeMap::from([(from, from)]);
         let mut edge = vec![from];
         while let Some(a) = edge.pop() {
             for b in 0..self.nodes.len() {
@@ -495,7 +497,8 @@ impl World {
                     && !self.one_way.contains(&(a, b))
                     && !self.is_far(a, b)
                     && self.nodes[b].up;
-                if way && reached.insert(b) {
+                if way && !reached.contains_key(&b) {
+                    reached.insert(b, a);
                     edge.push(b);
                 }
             }
