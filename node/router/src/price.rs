@@ -67,8 +67,8 @@ pub struct Placement {
 impl Placement {
     /// Whether most of the prompt is cached, or was placed before.
     pub fn is_known(&self) -> bool {
-        self.turn.repeated >= 0.5
-            || self.placed.plan.estimate.computed_tokens <= self.turn.tokens / 2
+        let computes = self.prefill.as_ref().unwrap_or(&self.placed);
+        self.turn.repeated >= 0.5 || computes.plan.estimate.computed_tokens <= self.turn.tokens / 2
     }
 
     /// When an attempt's first token is expected, counted from its arrival.

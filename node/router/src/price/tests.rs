@@ -241,6 +241,17 @@ fn roles_split_long_prompts_and_give_way_when_no_other_engine_is_left() {
     }
 }
 
+/// Its prefill node would take it for an evicted conversation, and hold back the next ones.
+#[test]
+fn a_new_prompt_is_not_known_because_another_node_computes_it() {
+    let mut world = World::new(2, Params::default());
+    world.role(0, Role::Prefill);
+    world.role(1, Role::Decode);
+    let names = prompt(1, 0, 8_000);
+    let placement = world.prices(&query(&names, 8_000), Policy::KV).place(0, None).unwrap();
+    assert!(placement.prefill.is_some() && !placement.is_known());
+}
+
 #[test]
 fn without_a_decode_role_a_prompt_is_split_only_beside_running_answers() {
     let mut world = World::new(2, Params::default());
