@@ -2,7 +2,7 @@
 //! deleted stays away; what is read was written.
 //!
 //! Promised of a call that ended safely, as long as not all disks with what it left were lost:
-//! * when it ends, two disks have it (or what a later call left), or had it and were lost meanwhile;
+//! * when it ends, two disks have it (or a greater version), or had it and were lost meanwhile;
 //! * a confirmed read that begins later, all nodes having seen each other alive since the call began,
 //!   finds it or what a later call left; and a deletion that finds nothing to delete, likewise.
 //!   Nobody says that there is nothing without knowing it;
@@ -217,7 +217,10 @@ impl Book {
             let later = |other: &&Op| other.end.is_none_or(|end| end >= op.start);
             story.ops.iter().filter(later).any(|other| other.leaves.as_deref() == content(copy))
         };
-        let have = copies.iter().filter(is_new).count() as u64 + (losses - op.losses);
+        // An owner may have replaced it since by a greater version from the other side of a partition.
+        let least = copies.iter().filter(is_new).map(|copy| copy.version).min();
+        let counts = |copy: &&Record| least.is_some_and(|least| copy.version >= least);
+        let have = copies.iter().filter(counts).count() as u64 + (losses - op.losses);
         if have < nodes.clamp(1, 2) as u64 {
             let left = words(op.leaves.as_deref());
             return Err(format!("{id:?}: {left} was acknowledged but is on only {have} disks"));
