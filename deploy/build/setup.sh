@@ -69,7 +69,7 @@ provided() {
     libclang-dev) find_libclang ;;
     ca-certificates) [ -s "${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}" ] || [ -s /etc/pki/tls/cert.pem ] || [ -s /etc/ssl/ca-bundle.pem ] ;;
     python3-venv) python3 -c 'import ensurepip, venv' ;;
-    libnuma1) python3 -c 'import ctypes; ctypes.CDLL("libnuma.so.1")' ;;
+    libnuma1 | libibverbs1) python3 -c "import ctypes; ctypes.CDLL('${1%1}.so.1')" ;;
     python3-dev) python3 -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' ;;
     libssl-dev) echo '#include <openssl/sha.h>' | cc -E -o "$probe" - ;;
     iproute2) have ip && have tc ;;
