@@ -96,7 +96,7 @@ fn auc(these: &[Duration], those: &[Duration]) -> f64 {
 /// Ranks are compared, never a time with a limit. With 2,000 pairs, 0.55 is five standard errors.
 #[tokio::test]
 async fn timing_tells_nothing_about_another_tenants_prompts() {
-    let timing = "[engine.mock.timing]\nprefill_base_ms = 0.0\nprefill_linear_ms = 0.3\ndecode_base_ms = 0.0";
+    let timing = "[engine.mock.timing]\nprefill_base_ms = 0.0\nprefill_linear_ms = 0.5\ndecode_base_ms = 0.0";
     let tenants = &Tenants::start(8, timing).await;
     let lane = async |node: usize| {
         let mut times = Vec::new();
