@@ -95,6 +95,9 @@ pub(crate) enum TransferMessage {
     Member {
         member: NodeId,
         state: MemberState,
+        /// Its incarnation is news.
+        is_new: bool,
+        /// An earlier one was known.
         restarted: bool,
     },
     /// A frame about records for a remote member.

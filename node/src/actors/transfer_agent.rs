@@ -92,12 +92,15 @@ impl State {
     }
 
     /// Keeps the connections in step with a member's state.
-    fn follow(&mut self, member: NodeId, state: MemberState, restarted: bool) {
+    fn follow(&mut self, member: NodeId, state: MemberState, is_new: bool, restarted: bool) {
         self.reported.remove(&member);
         let transfer = &self.peers.transfer;
         if restarted {
-            // Connections to its earlier process are dead, and that one's failures say nothing of this one.
+            // Connections to its earlier process are dead. Those made before gossip first heard it are not.
             transfer.disconnect(&member);
+        }
+        if is_new {
+            // Earlier failures say nothing of this process.
             transfer.readmit(&member);
         }
         match state {
@@ -164,8 +167,8 @@ impl Actor for TransferAgent {
             TransferMessage::Fetch(op) => state.fetch(op),
             TransferMessage::CancelFetch(op) => state.fetches.cancel(op),
             TransferMessage::Upload(upload) => state.upload(*upload),
-            TransferMessage::Member { member, state: now, restarted } => {
-                state.follow(member, now, restarted);
+            TransferMessage::Member { member, state: now, is_new, restarted } => {
+                state.follow(member, now, is_new, restarted);
             }
             TransferMessage::Records(to, frame) => state.send_records(to, frame),
             TransferMessage::Renewed => state.peers.transfer.set_hello(state.peers.members.hello()),

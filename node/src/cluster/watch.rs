@@ -12,7 +12,7 @@ use crate::jobs::Jobs;
 use crate::tenants::Tenants;
 use common::CliError;
 use protocol::event::{Contact, MemberState, MemberView};
-use protocol::id::NodeId;
+use protocol::id::{Incarnation, NodeId};
 use protocol::trust::MemberCert;
 use serde::Serialize;
 use std::sync::Arc;
@@ -90,8 +90,11 @@ impl Watch {
             if outdated && state == MemberState::Alive {
                 tracing::warn!(peer = %member.short(), "a member is below the site's level; upgrade it");
             }
-            let restarted = before.is_none_or(|(earlier, _)| earlier != incarnation);
-            self.dispatcher.to_transfer_agent(TransferMessage::Member { member, state, restarted });
+            let earlier = before.map(|(earlier, _)| earlier);
+            let is_new = earlier != Some(incarnation);
+            let restarted = is_new && earlier.is_some_and(|it| it != Incarnation::default());
+            let news = TransferMessage::Member { member, state, is_new, restarted };
+            self.dispatcher.to_transfer_agent(news);
         }
     }
 
