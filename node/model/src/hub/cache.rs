@@ -3,7 +3,7 @@
 use super::HubError;
 use super::fetch::{Client, Remote, Trouble, hash_rest, hex};
 use super::plain;
-use sha2::Sha256;
+use ring::digest::{Context, SHA256};
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -176,7 +176,7 @@ pub(super) fn remove_if_damaged(link: &Path) -> io::Result<bool> {
     if name.len() != 64 || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(false);
     }
-    let mut digest = Sha256::default();
+    let mut digest = Context::new(&SHA256);
     hash_rest(&mut File::open(&blob)?, &mut digest)?;
     if name.eq_ignore_ascii_case(&hex(digest)) {
         return Ok(false);

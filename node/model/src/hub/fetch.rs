@@ -7,10 +7,10 @@ use super::{Hub, plain};
 use futures::StreamExt;
 use reqwest::header::{CONTENT_RANGE, ETAG, HeaderMap, HeaderValue, RANGE, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
-use rustls::{ClientConfig, RootCertStore, crypto::ring};
+use ring::digest::{Context, SHA256};
+use rustls::{ClientConfig, RootCertStore, crypto};
 use rustls_platform_verifier::BuilderVerifierExt;
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
@@ -81,7 +81,7 @@ fn bearer(token: &str) -> Option<HeaderValue> {
 /// The TLS library refuses its own defaults.
 pub fn tls() -> Result<ClientConfig, rustls::Error> {
     let builder = || {
-        ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
     };
     match builder()?.with_platform_verifier() {
@@ -390,14 +390,14 @@ fn passing(url: &str, error: &reqwest::Error) -> Trouble {
 struct Growing {
     file: File,
     length: u64,
-    digest: Sha256,
+    digest: Context,
 }
 
 impl Growing {
     fn open(path: &Path, whole: Option<u64>) -> io::Result<Self> {
         let file =
             File::options().create(true).truncate(false).read(true).write(true).open(path)?;
-        let mut growing = Self { file, length: 0, digest: Sha256::new() };
+        let mut growing = Self { file, length: 0, digest: Context::new(&SHA256) };
         // What is longer than it should be, or of unknown length, is not gone on with.
         let there = growing.file.metadata()?.len();
         if whole.is_none_or(|whole| there > whole) {
@@ -411,7 +411,7 @@ impl Growing {
     fn restart(&mut self) -> io::Result<()> {
         self.file.set_len(0)?;
         self.file.rewind()?;
-        (self.length, self.digest) = (0, Sha256::new());
+        (self.length, self.digest) = (0, Context::new(&SHA256));
         Ok(())
     }
 
@@ -430,7 +430,7 @@ impl Growing {
 }
 
 /// Reads a file to its end into `digest`; returns its length.
-pub(super) fn hash_rest(file: &mut File, digest: &mut Sha256) -> io::Result<u64> {
+pub(super) fn hash_rest(file: &mut File, digest: &mut Context) -> io::Result<u64> {
     let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer)? {
@@ -440,6 +440,6 @@ pub(super) fn hash_rest(file: &mut File, digest: &mut Sha256) -> io::Result<u64>
     }
 }
 
-pub(super) fn hex(digest: Sha256) -> String {
-    digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+pub(super) fn hex(digest: Context) -> String {
+    digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -6,7 +6,7 @@ use super::progress::Progress;
 use super::{Hub, HubError, Name};
 use protocol::block::ContentDigest;
 use protocol::wire::models::{File, RANGE_BYTES};
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ pub struct Draft {
     size: u64,
     is_resumed: bool,
     /// Of its beginning, if its name is a SHA-256.
-    digest: Mutex<Option<Sha256>>,
+    digest: Mutex<Option<Context>>,
     progress: Mutex<(u64, Progress)>,
     _lock: fs::File,
 }
@@ -91,7 +91,7 @@ impl Import {
             path,
             size: file.size,
             is_resumed,
-            digest: Mutex::new((file.etag.len() == 64).then(Sha256::new)),
+            digest: Mutex::new((file.etag.len() == 64).then(|| Context::new(&SHA256))),
             progress: Mutex::new((0, Progress::new(&file.path, Some(file.size), 0))),
             _lock: lock,
         }))

@@ -3,7 +3,7 @@
 //! The backend checks at its start that SGLang still hashes in this way.
 
 use protocol::hash::Token;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 /// The first half of a page's digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Deserialize)]
@@ -21,17 +21,23 @@ pub(super) struct Keys {
     pub(super) all: Vec<Key>,
     page_tokens: u32,
     /// Has taken the last digest, and so many tokens since.
-    hasher: Sha256,
+    hasher: Context,
     tokens: u32,
+}
+
+fn hasher_after(prefix: &[u8]) -> Context {
+    let mut hasher = Context::new(&SHA256);
+    hasher.update(prefix);
+    hasher
 }
 
 impl Keys {
     pub(super) fn new(salt: &str, prompt: &[Token], page_tokens: u32) -> Self {
         // No extra key, and a salt with its length.
-        let seed = Sha256::new_with_prefix(b"sglang-cache-namespace-v1\x00\x01")
-            .chain_update((salt.len() as u64).to_le_bytes())
-            .chain_update(salt);
-        let hasher = Sha256::new_with_prefix(seed.finalize());
+        let mut seed = hasher_after(b"sglang-cache-namespace-v1\x00\x01");
+        seed.update(&(salt.len() as u64).to_le_bytes());
+        seed.update(salt.as_bytes());
+        let hasher = hasher_after(seed.finish().as_ref());
         let mut keys = Self { all: Vec::new(), page_tokens, hasher, tokens: 0 };
         keys.append(prompt);
         keys
@@ -39,11 +45,12 @@ impl Keys {
 
     pub(super) fn append(&mut self, tokens: &[Token]) {
         for token in tokens {
-            self.hasher.update(token.0.to_le_bytes());
+            self.hasher.update(&token.0.to_le_bytes());
             self.tokens += 1;
             if self.tokens == self.page_tokens {
-                let digest = self.hasher.finalize_reset();
-                self.hasher.update(digest);
+                let digest = self.hasher.clone().finish();
+                let digest = digest.as_ref();
+                self.hasher = hasher_after(digest);
                 self.tokens = 0;
                 self.all.push(Key(u128::from_be_bytes(*digest.first_chunk().unwrap_or(&[0; 16]))));
             }
